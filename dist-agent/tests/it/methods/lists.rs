@@ -197,9 +197,9 @@ fn a_date_in_a_condition_has_the_zone_of_the_groups() {
     assert_eq!(all.iter().map(|day| day.count).sum::<u64>(), model.len() as u64);
     for pair in all.windows(2) {
         let [first, next] = [&pair[0], &pair[1]].map(|day| day.by[0].read::<String>().unwrap());
-        let found = days().filter("opened", ">=", &first).filter("opened", "<", next).groups(["opened:day"]).unwrap();
+        let found = days().filter("opened", ">=", &first).filter("opened", "<", &next).groups(["opened:day"]).unwrap();
         assert_eq!(Vec::from_iter(found.iter().map(|day| day.count)), [pair[0].count], "{first}");
-        assert_eq!(days().filter("opened", ">=", &first).filter("opened", "<", next).count(), Ok(pair[0].count));
+        assert_eq!(days().filter("opened", ">=", &first).filter("opened", "<", &next).count(), Ok(pair[0].count));
     }
 }
 

@@ -5,12 +5,13 @@ import json
 from collections import Counter
 from collections.abc import Iterator
 from datetime import UTC, date, datetime
+from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
 from apps import Cluster, node_program, run_app
 
-from dist_agent import Refused
+from dist_agent import Client, Refused
 from dist_agent.app import Agent, TestAgents, constructor, index
 
 
@@ -55,7 +56,7 @@ SALES = {
 }
 
 
-def instant(text):
+def instant(text: str) -> datetime:
     time = datetime.fromisoformat(text)
     return time.replace(tzinfo=time.tzinfo or ZoneInfo(ZONE)).astimezone(UTC)
 
@@ -80,10 +81,9 @@ CASES = [
 ]
 
 
-def fill(client):
+def fill(client: Client) -> None:
     for key, (at, note) in SALES.items():
         client.agent("default", "sale", key).command({"place": {"at": at, "note": note}})
-    return client
 
 
 @pytest.fixture(scope="module")
@@ -101,28 +101,28 @@ def agents() -> Iterator[TestAgents]:
 
 
 @pytest.fixture(params=["node", "TestAgents"])
-def client(request, cluster, agents):
+def client(request: pytest.FixtureRequest, cluster: Cluster, agents: TestAgents) -> Client:
     return cluster.client if request.param == "node" else agents.sync_cluster
 
 
 @pytest.mark.parametrize(("where", "keys"), CASES)
-def test_a_list_a_count_a_report_and_a_fix_select_the_same_agents(client, where, keys):
-    search = {"where": where, "zone": ZONE}
+def test_a_list_a_count_a_report_and_a_fix_select_the_same_agents(client: Client, where: Any, keys: list[str]) -> None:
+    search: Any = {"where": where, "zone": ZONE}
     assert sorted(row.key for row in client.find("default", Sale, **search)) == keys
-    assert [row.key for row in client.find("default", Sale, order="at", **search)] == sorted(keys, key=AT.get)
+    assert [row.key for row in client.find("default", Sale, order="at", **search)] == sorted(keys, key=AT.__getitem__)
     assert client.count("default", Sale, **search) == len(keys)
     groups = client.groups("default", Sale, by=["at:day"], of=["at"], **search)
     days = Counter(AT[key].astimezone(ZoneInfo(ZONE)).date() for key in keys)
     assert {group.by[0]: group.count for group in groups} == days
-    assert groups[0].of["at"].min == min(map(AT.get, keys))
+    assert groups[0].of["at"].min == min(AT[key] for key in keys)
     assert sorted(client.call_all("default", Sale.refund, key=f"fix-{CASES.index((where, keys))}", **search)) == keys
 
 
 @pytest.mark.parametrize(("where", "keys"), [CASES[0], CASES[2], CASES[9]])
-def test_ctl_selects_the_same_agents_with_each_flag(cluster, where, keys):
+def test_ctl_selects_the_same_agents_with_each_flag(cluster: Cluster, where: Any, keys: list[str]) -> None:
     conditions = [word for condition in where for word in ["--where", " ".join(condition)]]
 
-    def lines(*flags):
+    def lines(*flags: str) -> list[str]:
         return cluster.ctl("find", "default", "sale", *conditions, "--zone", ZONE, *flags).stdout.splitlines()
 
     assert sorted(lines()) == sorted(lines("--order", "at")) == keys
@@ -132,8 +132,8 @@ def test_ctl_selects_the_same_agents_with_each_flag(cluster, where, keys):
 
 
 @pytest.mark.parametrize("bound", ["2026-01-05", "2026-03-08T02:30:00", "2026-11-01T01:30:00", "1969-12-31T16:00:00"])
-def test_a_bound_of_an_index_has_the_zone_of_the_search(cluster, agents, bound):
-    paid = sorted((key for key in SALES if datetime.fromisoformat(SALES[key][0]).tzinfo), key=AT.get)
+def test_a_bound_of_an_index_has_the_zone_of_the_search(cluster: Cluster, agents: TestAgents, bound: str) -> None:
+    paid = sorted((key for key in SALES if datetime.fromisoformat(SALES[key][0]).tzinfo), key=AT.__getitem__)
     keys = [key for key in paid if AT[key] >= instant(bound)]
     assert [row.key for row in cluster.client.find("default", Sale.paid, from_=bound, zone=ZONE)] == keys
     assert cluster.client.count("default", Sale.paid, where=[("at", ">=", bound)], zone=ZONE) == len(keys)
@@ -141,13 +141,14 @@ def test_a_bound_of_an_index_has_the_zone_of_the_search(cluster, agents, bound):
     assert agents.find(Sale, "default", "paid", from_=bound, zone=ZONE) == keys
 
 
-def test_a_search_that_would_guess_is_refused(client):
+def test_a_search_that_would_guess_is_refused(client: Client) -> None:
     cursor = client.find_page("default", Sale, order="at", zone=ZONE, limit=1).next
-    for search, advice in [
+    mistakes: list[tuple[Any, str]] = [
         ({"index": "paid", "zone": "Los Angeles"}, "the zone Los Angeles is not known"),
         ({"index": "paid", "from_": "2026-01-05"}, "set the search's `zone`"),
         ({"where": [("at", "<", 1_767_225_600_123_456)]}, "microseconds"),
         ({"order": "at", "cursor": cursor}, "the cursor is not valid"),
-    ]:
+    ]
+    for search, advice in mistakes:
         with pytest.raises(Refused, match=advice):
             client.find_page("default", Sale, **search)
