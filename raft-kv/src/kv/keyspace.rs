@@ -118,14 +118,18 @@ impl<K: KeyedValue> Keyspace<K> {
         self.dispatcher.admission.check(groups, account, TimeLimit::new(timeout))
     }
 
-    /// Declares that commands may stall for the keys with one of these `Extension::history_group`s. They get their own
-    /// limit of commands in flight, so that other keys do not wait for them. Only a node's first call has an effect.
+    /// Declares that commands may stall for the keys with one of these `Extension::history_group`s. Each group gets
+    /// its own limit of commands in flight, so that other keys do not wait for it. Only a node's first call counts.
     #[doc(hidden)]
     pub fn declare_slow(&self, groups: Vec<&'static str>) {
         let (name, group_of) = (self.name.clone(), K::EXTENSION.history_group);
-        self.dispatcher.admission.declare_slow(Box::new(move |keyspace, key| {
-            *keyspace == *name && group_of(key).is_some_and(|group| groups.contains(&group))
-        }));
+        self.dispatcher.admission.declare_slow(
+            groups.len(),
+            Box::new(move |keyspace, key| {
+                let group = group_of(key).filter(|_| *keyspace == *name)?;
+                groups.iter().position(|slow| *slow == group)
+            }),
+        );
     }
 
     /// Waits until the shard of `key` has room for a command of `bytes` bytes. Every command does this automatically.

@@ -3,7 +3,7 @@
 //! shard spends its time on commands that can succeed, and a refused caller knows that its command has not run.
 //!
 //! Large commands have their own limit and queue, so that small commands do not wait for them here.
-//! The same holds for keys that are declared as *slow*, and for *bulk* commands, for which no user waits.
+//! The same holds for each set of keys that is declared as *slow*, and for *bulk* commands, for which no user waits.
 
 mod gate;
 mod overload;
@@ -44,11 +44,11 @@ enum Lane {
 #[derive(Default)]
 pub(crate) struct Admission {
     gates: Mutex<Gates>,
-    slow: OnceLock<(IsSlow, Box<Admission>)>,
+    slow: OnceLock<(SlowSet, Vec<Admission>)>,
 }
 
-/// Selects keys by the name of their keyspace, and by their own name.
-type IsSlow = Box<dyn Fn(&str, &str) -> bool + Send + Sync>;
+/// Returns the number of the slow set that has a key. It gets the name of the keyspace, and the key.
+type SlowSet = Box<dyn Fn(&str, &str) -> Option<usize> + Send + Sync>;
 
 #[derive(Default)]
 struct Gates {
@@ -79,18 +79,15 @@ struct Waiting<'a> {
 }
 
 impl Admission {
-    /// Gives some keys their own limits and queues. Only the first call has an effect.
-    pub(crate) fn declare_slow(&self, is_slow: IsSlow) {
-        let gates = Mutex::new(Gates { is_slow: true, ..Gates::default() });
-        self.slow.get_or_init(|| (is_slow, Box::new(Self { gates, slow: OnceLock::new() })));
+    /// Gives each of `count` sets of keys its own limits and queues. Only the first call has an effect.
+    pub(crate) fn declare_slow(&self, count: usize, set_of: SlowSet) {
+        let new = |_| Self { gates: Mutex::new(Gates { is_slow: true, ..Gates::default() }), slow: OnceLock::new() };
+        self.slow.get_or_init(|| (set_of, (0..count).map(new).collect()));
     }
 
     /// Returns the limits and queues that apply to a key.
     pub(crate) fn of_key(&self, keyspace: &str, key: &str) -> &Self {
-        match self.slow.get() {
-            Some((is_slow, slow)) if is_slow(keyspace, key) => slow,
-            _ => self,
-        }
+        self.slow.get().and_then(|(set_of, sets)| sets.get(set_of(keyspace, key)?)).unwrap_or(self)
     }
 
     /// Waits until a command of `bytes` bytes may be sent to `group`.

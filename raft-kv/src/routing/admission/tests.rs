@@ -227,11 +227,13 @@ async fn callers_that_give_up_during_an_election_do_not_shut_out_patient_ones() 
 #[tokio::test(start_paused = true)]
 async fn slow_keys_that_fill_their_window_do_not_delay_other_keys() {
     let (admission, limit) = (Admission::default(), TimeLimit::new(DEFAULT));
-    admission.declare_slow(Box::new(|_, key| key == "slow"));
+    admission.declare_slow(2, Box::new(|_, key| ["slow", "also slow"].iter().position(|slow| *slow == key)));
     let admit = |key, hash| admission.of_key("k", key).admit("g", ("a", KeyHash(hash)), SMALL, limit).now_or_never();
     let in_flight: Vec<_> = (0..).map_while(|hash| admit("slow", hash)?.ok()).collect();
     assert_eq!(in_flight.len(), MAX_WINDOW as usize);
-    assert!(admit("quick", u32::MAX).is_some_and(|admitted| admitted.is_ok()));
+    for key in ["quick", "also slow"] {
+        assert!(admit(key, u32::MAX).is_some_and(|admitted| admitted.is_ok()));
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,8 +9,8 @@
 //! ```
 //!
 //! Lanes do not wait for each other. They only share *pools*, which limit the number of concurrent turns. Each sink has
-//! its own pool. All lanes whose target is an agent share a single pool. So a sink that is slow or down delays only its
-//! own effects.
+//! its own pool. Each module has one for the lanes to its agents. So a sink or module that is slow delays only its own
+//! effects.
 //!
 //! A sink can ask for a pause, during which its pool begins no turn. All lanes that wait for the pause count as failed.
 //! So the calls resume gradually, and not in a burst that would exceed the sink's rate limit again.
@@ -26,7 +26,7 @@ use rafted_value::Backoff;
 
 use crate::config::AgentsConfig;
 
-/// The maximum number of concurrent turns in the pool of lanes to agents.
+/// The maximum number of concurrent turns in the pool of lanes to one module's agents.
 const MAX_TURNS_TO_AGENTS: usize = 256;
 /// The maximum number of lanes to one sink.
 const MAX_LANES: usize = 65_536;
@@ -39,7 +39,7 @@ const STUCK_AFTER: Duration = Duration::from_secs(30);
 /// The pauses after the failed turns of a lane.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 /// While all turns to a sink fail, the sink's pool retries only one lane per interval. So a sink that is down gets few
-/// requests, even if many agents wait for it. The pool of lanes to agents has no such limit, because its lanes have
+/// requests, even if many agents wait for it. A pool of lanes to agents has no such limit, because its lanes have
 /// different targets.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// After each successful turn, the pool may retry this many failed lanes without waiting for `RETRY_INTERVAL`. So
@@ -53,8 +53,6 @@ const CLAIM_CHECK_TIME_PER_LANE: Duration = Duration::from_millis(1);
 const MAX_CLAIM_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The reason that is reported for a lane that is stuck only because its pool has no room.
 const NO_TURN: &str = "the effect is waiting for its turn, because the effects of other agents are slow";
-/// The name of the pool for lanes to agents. No sink can have this name.
-const AGENTS_POOL: &str = "";
 
 /// Identifies a lane.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -180,8 +178,10 @@ impl LaneId {
         !self.target.contains('/')
     }
 
+    /// The name of the sink, or that of the target's module with a slash in front.
     fn pool(&self) -> &str {
-        if self.is_to_sink() { &self.target } else { AGENTS_POOL }
+        let Some(rest) = self.target.find('/').map(|at| &self.target[at..]) else { return &self.target };
+        &rest[..=rest[1..].find('/').unwrap_or(0)]
     }
 }
 
@@ -256,7 +256,7 @@ impl EffectSchedule {
                 continue;
             }
             let (max_turns, retry_interval) = match &**name {
-                AGENTS_POOL => (MAX_TURNS_TO_AGENTS, Duration::ZERO),
+                module if module.starts_with('/') => (MAX_TURNS_TO_AGENTS, Duration::ZERO),
                 sink => (self.config.sink_concurrency(sink) as usize, RETRY_INTERVAL),
             };
             while let Some(id) = pool.begin(max_turns, retry_interval, now) {

@@ -99,6 +99,8 @@ struct Work {
     /// would stop the searches. The next round then makes up for a negative number.
     room_to_omit: i64,
     check: Option<Check>,
+    /// After its part of a round, a module leaves as much time to other modules that advance.
+    rests_until: Option<Instant>,
 }
 
 /// A check that has begun.
@@ -137,7 +139,7 @@ impl Backfill {
     /// Returns the pause before the next round.
     async fn round(&self, modules: &mut BTreeMap<String, Work>) -> Duration {
         let (shard, registry) = (self.shard.clone(), self.registry.clone());
-        let surveys = run_blocking(move || survey(&shard, &registry)).await;
+        let mut surveys = run_blocking(move || survey(&shard, &registry)).await;
         let mut backlogs = BTreeMap::new();
         for survey in &surveys {
             let work = modules.entry(survey.module.clone()).or_default();
@@ -149,10 +151,15 @@ impl Backfill {
         // Report before the work, so that health also shows an index method that never returns.
         self.registry.local.backfills.by_shard.lock().insert(self.shard.group().to_owned(), backlogs);
         let mut pause = IDLE_PAUSE;
+        surveys.sort_by_key(|survey| modules.get(&survey.module).and_then(|work| work.rests_until));
         for survey in &surveys {
-            let work = modules.entry(survey.module.clone()).or_default();
+            let (work, began) = (modules.entry(survey.module.clone()).or_default(), Instant::now());
+            if pause == MIN_PAUSE && work.rests_until > Some(began) {
+                break;
+            }
             work.backlog.obstacle = None;
             let advanced = self.advance(survey, work).await;
+            work.rests_until = Some(Instant::now() + began.elapsed());
             pause = pause.min(advanced.unwrap_or_else(|error| {
                 tracing::debug!(group = self.shard.group(), %error, "indexes were not updated; will retry");
                 work.backlog.obstacle = Some(error.to_string());

@@ -29,6 +29,15 @@ fn a_full_sink_delays_no_other_target() {
 }
 
 #[test]
+fn a_slow_module_delays_no_effects_to_other_modules() {
+    let (now, mut schedule) = (Instant::now(), schedule(4));
+    (0..300).for_each(|number| drop(insert(&mut schedule, "a", &format!("q{number}/slow/k/{number}"), now)));
+    assert_eq!(begin(&mut schedule, now).len(), MAX_TURNS_TO_AGENTS);
+    let other = insert(&mut schedule, "a", "q0/quick/k", now);
+    assert_eq!(begin(&mut schedule, now), [other]);
+}
+
+#[test]
 fn a_lane_has_one_turn_at_a_time_and_gets_another_for_an_effect_that_arrived_meanwhile() {
     let (now, mut schedule) = (Instant::now(), schedule(4));
     let lane = insert(&mut schedule, "a", "mail", now);
