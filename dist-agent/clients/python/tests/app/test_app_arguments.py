@@ -124,6 +124,19 @@ def test_a_number_is_a_time_only_if_its_type_says_how() -> None:
             read(annotation, json)
 
 
+def test_a_choice_that_ignores_a_field_hides_nothing() -> None:
+    class Remark(BaseModel):
+        text: str = ""
+
+    class Payment(BaseModel):
+        amount: Decimal
+        at: datetime = MARCH
+
+    assert read(Remark | Payment, f'{{"amount":{LONG}}}') == Payment(amount=Decimal(LONG))
+    with pytest.raises(ValueError, match="at: a number has no unit"):
+        read(Remark | Payment, '{"amount":1,"at":5097600000}')
+
+
 def test_only_the_stored_calls_of_agents_may_have_a_number_for_a_time() -> None:
     class Member(Agent, name="member"):
         @internal

@@ -12,10 +12,10 @@ from contextlib import suppress
 from contextvars import ContextVar
 from decimal import Decimal
 from functools import cached_property, partial
-from typing import Any, Self
+from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
-from pydantic_core import ErrorDetails, PydanticCustomError, SchemaValidator, core_schema, to_json
+from pydantic_core import ErrorDetails, PydanticCustomError, SchemaValidator, core_schema, from_json, to_json
 
 from ._core_schemas import NO_SCHEMAS, definitions_of, layers
 
@@ -35,34 +35,33 @@ class LongNumber(float):
 
     text: str
 
-    @classmethod
-    def parse(cls, text: str) -> Self | float:
-        number = cls(text)
-        with suppress(ArithmeticError):
-            if abs(number) < _EXACT_BELOW and Decimal(text) == Decimal(repr(number)):
-                return float(number)
-        number.text = text
-        return number
 
-
-_LONG: ContextVar[frozenset[float]] = ContextVar("long", default=frozenset())
-"""The floats that the running probe reports."""
+_LONG: ContextVar[frozenset[float] | None] = ContextVar("long", default=frozenset())
+"""The floats that the running probe reports. `None` stands for all."""
 
 
 def with_long_numbers(text: bytes) -> tuple[Any, frozenset[float]]:
-    """Returns the data of JSON, and its long numbers. If there are none, the data may be missing."""
-    skeleton, found = text.translate(_SKELETON), list[LongNumber]()
+    """Returns the data of JSON, and its long numbers."""
+    found: set[float] = set()
 
     def parse(digits: str) -> float:
-        if isinstance(number := LongNumber.parse(digits), LongNumber):
-            found.append(number)
-        return number
+        number = float(digits)
+        with suppress(ArithmeticError):
+            if abs(number) < _EXACT_BELOW and (digits == repr(number) or Decimal(digits) == Decimal(repr(number))):
+                return number
+        long = LongNumber(number)
+        long.text = digits
+        found.add(long)
+        return long
 
-    if b"0e" in skeleton or b"0" * 17 in skeleton:
-        # pydantic reports JSON that is too deep.
-        with suppress(RecursionError):
-            return json.loads(text, parse_float=parse), frozenset(found)
-    return None, frozenset()
+    # pydantic refuses JSON that is too deep.
+    data = from_json(text)
+    return json.loads(text, parse_float=parse) if _may_be_long(text) else data, frozenset(found)
+
+
+def _may_be_long(text: bytes) -> bool:
+    skeleton = text.translate(_SKELETON)
+    return skeleton.find(b"0e") >= 0 or skeleton.find(b"0" * 17) >= 0
 
 
 class _Instance:
@@ -78,7 +77,7 @@ class Probe:
 
     def __init__(self, adapter: TypeAdapter[Any]) -> None:
         self._definitions = definitions_of(adapter)
-        self._has_times = self.has_numbers = False
+        self._has_times = self._has_numbers = False
         self._schema = self._copy(adapter.core_schema, {})
 
     def check_units(self, text: bytes) -> None:
@@ -86,15 +85,16 @@ class Probe:
         for error in self._errors(text, _NO_UNIT) if self._has_times else ():
             raise ValueError(f"{_place(error)}: {error['msg']}")
 
+    def is_harmless(self, text: bytes, needs_units: bool) -> bool:
+        """Whether pydantic would certainly guess and round nothing. This is fast even for many floats."""
+        if needs_units and self._has_times and self._errors(text, _NO_UNIT):
+            return False
+        return not (self._has_numbers and _may_be_long(text) and self._errors(text, _ROUNDED, None))
+
     def keep_digits(self, data: Any, numbers: frozenset[float], is_stored: bool) -> Any:
         """Turns the long numbers for a `Decimal` or an `int` into texts, which pydantic reads exactly."""
-        token = _LONG.set(numbers)
-        try:
-            errors = self._errors(to_json(data), _ROUNDED)
-        finally:
-            _LONG.reset(token)
         quoted = data
-        for error in errors:
+        for error in self._errors(to_json(data), _ROUNDED, numbers) if self._has_numbers else ():
             if (path := _path(data, error["loc"], error["input"])) is not None:
                 quoted = _quoted(quoted, path, error["ctx"]["kind"])
             # A validator has moved the number.
@@ -106,11 +106,14 @@ class Probe:
     def _validator(self) -> SchemaValidator:
         return SchemaValidator(self._schema)
 
-    def _errors(self, text: bytes, kind: str) -> list[ErrorDetails]:
+    def _errors(self, text: bytes, kind: str, floats: frozenset[float] | None = frozenset()) -> list[ErrorDetails]:
+        token = _LONG.set(floats)
         try:
             self._validator.validate_json(text, by_alias=True, by_name=True)
         except ValidationError as error:
             return [one for one in error.errors(include_url=False) if one["type"] == kind]
+        finally:
+            _LONG.reset(token)
         return []
 
     def _copy(self, part: Any, config: dict[str, Any], is_choice: bool = False) -> Any:
@@ -130,6 +133,9 @@ class Probe:
             copy = core_schema.no_info_after_validator_function(lambda value: value, copy["schema"])
         elif kind in ("no-info", "with-info"):
             copy["function"] = partial(_contained, part["function"])
+        elif kind in ("model-fields", "dataclass-args", "typed-dict") and "extras_schema" not in part:
+            # Otherwise a union would escape an error by a choice that ignores the field.
+            copy["extra_behavior"] = "forbid"
         elif kind == "default":
             copy |= {"default": None, "validate_default": False}
         elif kind in ("model", "dataclass"):
@@ -141,10 +147,8 @@ class Probe:
             copy = _branch(_is_numeric, guess if is_choice else _failing(_no_unit, kind), copy)
         # The user's validator may convert a float, so this test precedes it.
         elif kind in ("decimal", "int", "function-before", "function-wrap") and (number := self._number_kind(part)):
-            self.has_numbers = True
-            copy = _branch(
-                lambda value: type(value) is float and value in _LONG.get(), _failing(_rounded, number), copy
-            )
+            self._has_numbers = True
+            copy = _branch(_is_reported, _failing(_rounded, number), copy)
         elif kind == "union":
             copy = core_schema.no_info_after_validator_function(_refuse_guess, copy)
         return copy | {"ref": part["ref"]} if "ref" in part else copy
@@ -168,6 +172,10 @@ def _is_numeric(value: object) -> bool:
         with suppress(ValueError):
             return float(value) is not None and any(map(str.isdigit, value))
     return isinstance(value, int | float | Decimal)
+
+
+def _is_reported(value: object) -> bool:
+    return type(value) is float and ((floats := _LONG.get()) is None or value in floats)
 
 
 def _no_unit(kind: str) -> PydanticCustomError:

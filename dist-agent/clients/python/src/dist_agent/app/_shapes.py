@@ -82,7 +82,7 @@ class Shape:
         return Probe(self.adapter)
 
     def validate(self, data: object, reading: Reading) -> Any:
-        if reading.long_numbers and self.probe.has_numbers:
+        if reading.long_numbers:
             data = self.probe.keep_digits(data, reading.long_numbers, is_stored=not reading.needs_units)
         json = to_json(data)
         if reading.needs_units:
@@ -301,7 +301,8 @@ class Choice(Shape):
             return self._candidates[0].read(data, reading)
         fitting = []
         for candidate in self._candidates:
-            attempt = replace(reading, unknown=[], renames=[], losses=[])
+            # A number for a time must fail the whole value, and not select another choice.
+            attempt = replace(reading, needs_units=False, unknown=[], renames=[], losses=[])
             with contextlib.suppress(ValueError):
                 result = candidate.read(data, attempt)
                 candidate.validate(result[0], attempt)

@@ -470,18 +470,15 @@ class Arguments(_Object):
             return self._twin.load(json)
 
     def _parse(self, json: bytes, internal: bool, needs_units: bool) -> dict[str, Any]:
-        probe = self.record.probe
-        data, long_numbers = with_long_numbers(json) if probe.has_numbers or self.newest > 1 else (None, frozenset())
-        if self._reads_plain == 1 and not long_numbers:
-            if needs_units:
-                probe.check_units(json)
+        if self._reads_plain == 1 and self.record.probe.is_harmless(json, needs_units):
             try:
                 plain: dict[str, Any] = self._validate(json, extra="forbid", by_alias=True, by_name=True)
                 return plain
             except ValidationError:
                 pass
+        data, long_numbers = with_long_numbers(json)
         reading = Reading(None, needs_units=needs_units, long_numbers=long_numbers)
-        values: dict[str, Any] = self.record.decode(data if long_numbers else from_json(json), reading)
+        values: dict[str, Any] = self.record.decode(data, reading)
         if reading.losses and not internal:
             raise ValueError(reading.losses[0])
         if reading.unknown and not internal:
