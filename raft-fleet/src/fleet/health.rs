@@ -87,6 +87,12 @@ impl Fleet {
         groups
     }
 
+    /// Whether so many voters of the cluster group are silent that this node reaches no majority.
+    #[doc(hidden)]
+    pub fn lacks_majority(&self) -> bool {
+        majority(&self.cluster_voters(), &self.observed_nodes(false)) == Majority::Silent
+    }
+
     /// Returns the voters of the cluster group. Until its leader has reported them, returns the intended ones.
     fn cluster_voters(&self) -> Vec<String> {
         let node = self.node();
@@ -174,7 +180,7 @@ impl Fleet {
                 metrics::gauge!(name, label => state).set(found.iter().filter(|found| **found == state).count() as f64);
             }
         };
-        let is_current = majority(&self.cluster_voters(), &self.observed_nodes(false)) != Majority::Silent;
+        let is_current = !self.lacks_majority();
         let nodes = self.observed_nodes(is_current).iter().map(|node| node.info.state.label()).collect();
         record("raft_fleet_nodes", "state", &["active", "unreachable", "draining", "dead"], nodes);
         let groups = self.observed_groups(is_current).iter().map(|group| group.state.label()).collect();

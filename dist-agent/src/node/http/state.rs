@@ -51,9 +51,15 @@ impl Serving {
         Some(groups.into_iter().map(|group| (group.name.clone(), group.lack_on(name))).collect())
     }
 
-    /// `is_current` says whether this node has just caught up with the cluster group. Otherwise, the rows have this
-    /// node's own observations, and omit the figures that the leader of that group measures.
+    /// Whether the cluster's records of its nodes can be shown. `is_current` says whether this node has just caught up.
+    /// During a mere election, the records stay, because a script may remove a node as soon as it is `unreachable`.
+    fn trusts_records(&self, is_current: bool) -> bool {
+        is_current || !self.fleet().lacks_majority()
+    }
+
+    /// Without a majority, the rows have this node's own observations, and omit the figures that the leader measures.
     pub(crate) fn nodes(&self, is_current: bool) -> Vec<NodeRow> {
+        let is_current = self.trusts_records(is_current);
         let groups = self.fleet().observed_groups(is_current);
         let balance = if is_current { self.fleet().balance_report() } else { Default::default() };
         let count = |is_there: &dyn Fn(&GroupInfo) -> bool| groups.iter().filter(|group| is_there(group)).count();
@@ -106,7 +112,7 @@ impl Serving {
             term: group.term,
             state: group.state.label().into(),
         };
-        self.fleet().observed_groups(is_current).into_iter().map(row).collect()
+        self.fleet().observed_groups(self.trusts_records(is_current)).into_iter().map(row).collect()
     }
 
     /// Lists, in hash order, the shards that own a hash greater than `after`.
