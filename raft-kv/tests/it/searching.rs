@@ -89,7 +89,7 @@ async fn a_search_of_several_shards_queries_only_the_values_that_it_returns() {
     let newest = Search { is_reverse: true, ..all_of(COUNTED) };
     assert_eq!(items(&keyspace, newest, 7, Some(())).await, Vec::from_iter((0..60).rev()));
     let some = Search { start: vec![0, 0, 0, 10], end: vec![0, 0, 0, 15], ..all_of(COUNTED) };
-    assert_eq!(items(&keyspace, some, 1, Some(()), |_| true).await, [10, 11, 12, 13, 14]);
+    assert_eq!(items(&keyspace, some, 1, Some(())).await, [10, 11, 12, 13, 14]);
     assert_eq!(COUNTED_QUERIES.load(Ordering::Relaxed), 65);
     stop_all(nodes).await;
 }
