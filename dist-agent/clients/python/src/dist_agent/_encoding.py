@@ -12,7 +12,7 @@ from enum import Enum
 from typing import Any
 from uuid import UUID
 
-_MASK = "**********"
+_MASK = b"**********"
 """The text that pydantic writes for a secret."""
 
 _encode = json.JSONEncoder(allow_nan=False, separators=(",", ":")).encode
@@ -50,11 +50,7 @@ def _plain(value: Any) -> Any:
         return str(value)
     if hasattr(type(value), "model_dump"):
         data = value.model_dump(mode="json", by_alias=True, round_trip=True)
-        if _MASK in _encode(data) and _has_secret(value):
-            raise TypeError(
-                f"{type(value).__name__} has a secret, which would be sent as asterisks: "
-                "pass a dict with the result of `get_secret_value()`"
-            )
+        refuse_secrets(value, _encode(data).encode())
         # pydantic cannot keep a set of models as a set, because their dicts are not hashable.
         with suppress(TypeError):
             _sort_sets(data, value.model_dump(by_alias=True, round_trip=True))
@@ -65,6 +61,15 @@ def _plain(value: Any) -> Any:
         f"a value of type {type(value).__name__} cannot be sent as JSON: pass JSON values, pydantic models, "
         "dataclasses, enums, sets, dates, times, UUIDs or Decimals"
     )
+
+
+def refuse_secrets(value: object, json: bytes) -> None:
+    """Fails if pydantic has written asterisks into `json` for a secret in `value`."""
+    if _MASK in json and _has_secret(value):
+        raise TypeError(
+            f"{type(value).__name__} has a secret, which would be sent as asterisks: "
+            "pass a dict with the result of `get_secret_value()`"
+        )
 
 
 def _sort_sets(data: Any, original: Any) -> None:

@@ -144,10 +144,25 @@ PLACES: dict[str, Callable[[Any], object]] = {
     "the message of Shop": lambda shop: shop.cx.tell(PRICE),
     "the result of `go`": lambda _: PRICE,
     "NaN or infinity": lambda shop: shop.cx.deliver("bank", {"cents": math.nan}),
+    "dict has a secret": lambda shop: shop.cx.deliver("bank", {"card": SecretStr("4111")}),
+    "list has a secret": lambda shop: shop.cx.send("register", "a", [{"set": SecretStr("4111")}]),
 }
 
 
 async def quote(_task: Task, _about: Any) -> Any: ...
+
+
+def test_a_plain_text_in_a_secret_field_is_refused_with_the_field() -> None:
+    class Shop(Agent, name="shop"):
+        card: SecretStr | None = None
+        pin: SecretStr = SecretStr("")
+
+        def go(self) -> None:
+            self.pin = "4111"
+
+    message = call(Shop, "go")["message"]
+    assert "pin, which got a value of type str" in message
+    assert "4111" not in message
 
 
 @pytest.mark.parametrize("place", PLACES)

@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, Ty
 
 from pydantic_core import to_json
 
+from .._encoding import refuse_secrets
 from ._definition import Definition, definition_of
+from ._losses import IS_STRICT
 from ._methods import Method
 from ._transaction import Transaction
 from ._values import EPOCH, MILLISECOND, AgentId, Caller, Failure, any_json, in_utc
@@ -116,7 +118,7 @@ class Context(Generic[A_co]):
     def send(self, module: str, key: str, command: object, *, quota: str | None = None) -> Sent[Any]:
         """Calls a built-in or Rust agent, with the JSON that HTTP takes: `send("budget", "acme", {"take": {...}})`."""
         address = _address(self.id.quota if quota is None else quota, module, key)
-        return Sent(self, "send", {**address, "command": any_json(command)}, None)
+        return Sent(self, "send", {**address, "command": _sent_json(command)}, None)
 
     def run(self, task: Callable[Concatenate[Task, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> Sent[R]:
         """Runs a task at least once, after this method is committed: `self.cx.run(ask, text).then(self.answered)`."""
@@ -129,7 +131,7 @@ class Context(Generic[A_co]):
         if isinstance(payload, bytes | bytearray):
             content = {"base64": b64encode(payload).decode()}
         else:
-            content = {"text": payload if isinstance(payload, str) else any_json(payload).decode()}
+            content = {"text": payload if isinstance(payload, str) else _sent_json(payload).decode()}
         self._transaction.act(to_json({"deliver": {"sink": _text("name of a sink", sink), **content}}))
 
     def tell(self, message: object) -> None:
@@ -311,6 +313,13 @@ def _own_call(
     version, arguments = method.write(args, kwargs, into)
     members = (to_json(method.stored_name), arguments, to_json(into and method.arguments.stored_name(into)), version)
     return b'{"method":%b,"arguments":%b,"into":%b,"version":%d}' % members
+
+
+def _sent_json(value: object) -> bytes:
+    json = any_json(value)
+    if IS_STRICT.get():
+        refuse_secrets(value, json)
+    return json
 
 
 def _address(quota: str, module: str, key: str) -> dict[str, bytes]:

@@ -259,9 +259,20 @@ class Codec:
                 ]
                 losses = certain or self._not_normalized(losses, value, loaded)
         except ValueError as error:
-            reason = _summary(error) if isinstance(error, ValidationError) else error
+            reason = _summary(error) if isinstance(error, ValidationError) else f"{self._unwritable(value)}{error}"
             raise ValueError(f"{self.title} cannot be stored ({reason}): correct the value or its type") from None
         return version, json, losses
+
+    def _unwritable(self, value: Any) -> str:
+        """Names the field that pydantic cannot write, because its error does not."""
+        shape = self.root.shape
+        for member in shape.members if isinstance(shape, Record) and shape.is_root else ():
+            try:
+                if member.name in value:
+                    member.shape.dump(value[member.name])
+            except ValueError:
+                return f"{member.name}, which got a value of type {type(value[member.name]).__name__}: "
+        return ""
 
     def _not_normalized(self, losses: list[Difference], value: Any, loaded: Any) -> list[Difference]:
         """Omits the fields that a validator has changed. If a field's JSON stays, writing has lost the difference."""
