@@ -70,6 +70,10 @@ impl Cluster {
         let (history, stopped) = (Arc::new(Mutex::default()), (0..nodes).map(|_| None).collect());
         let mut cluster = Self { setting, listen, relays, nodes: stopped, history, folder, _turn: turn };
         cluster.start_nodes(0..nodes);
+        // A new cluster gains its voters after `ready`. Until then, a minority of its nodes may have most votes.
+        let began = Instant::now();
+        cluster.command(0, "wait_safe");
+        println!("all voters have joined after another {:?}", began.elapsed());
         cluster
     }
 

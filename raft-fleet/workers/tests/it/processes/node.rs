@@ -163,6 +163,7 @@ impl Node {
                     }
                 });
             }
+            ["wait_safe"] => tokio::time::timeout(6 * TIMEOUT, self.fleet.wait_safe()).await?,
             ["leave"] => {
                 self.workers.shutdown().await;
                 self.fleet.shutdown().await;
