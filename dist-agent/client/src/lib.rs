@@ -398,7 +398,7 @@ impl Client {
             match &sent {
                 Ok(_) => index.store(node, Ordering::Relaxed),
                 Err(problem) if targets.get(first).is_some_and(|one| problem.has_failed_on(&one.base.to_string())) => {
-                    index.store((first + 1) % targets.len(), Ordering::Relaxed);
+                    self.begin_after(index, first);
                 }
                 Err(_) => {}
             }
@@ -420,9 +420,14 @@ impl Client {
     /// Makes later calls start at the next node. Call this if a node has accepted a request, but could not handle it.
     pub fn prefer_next_node(&self) {
         if let FirstNode::LastSuccessful(index) = &self.first {
-            self.leader.lock().failed(index.load(Ordering::Relaxed), Instant::now());
-            index.store((index.load(Ordering::Relaxed) + 1) % self.targets().len().max(1), Ordering::Relaxed);
+            let node = index.load(Ordering::Relaxed);
+            self.leader.lock().failed(node, Instant::now());
+            self.begin_after(index, node);
         }
+    }
+
+    fn begin_after(&self, index: &AtomicUsize, node: usize) {
+        index.store((node + 1) % self.targets.read().len().max(1), Ordering::Relaxed);
     }
 
     /// Sends the request only to `node`, even if that node is marked as down. The request is retried only if it is a
