@@ -65,6 +65,8 @@ test("events become sentences, and equal events of several groups are merged int
   const elected = (group: string, time: number) => ({ id: group, time: new Date(time).toISOString(), event: "leader_elected", group, leader: "n1", before: "n3", term: 4 });
   const [last, first] = gather([elected("a", 0), elected("b", 900), elected("c", 1900), elected("d", 9000)]);
   assert.deepEqual([sentence(last), sentence(first)], ["n1 leads d", "n1 leads a and 2 more"]);
+  const lost = ["n2", "n3"].map((before) => ({ time: new Date(0).toISOString(), event: "leader_lost", group: "a", before }));
+  assert.equal(gather(lost).length, 2, "the sentence names the lost leader");
   assert.equal(sentence({ event: "node_joined", node: "n4", zone: "a" }), "n4 joined");
   assert.equal(sentence({ event: "moon_has_risen", node: "n1" }), "n1 has risen", "an event that this page does not know");
 });

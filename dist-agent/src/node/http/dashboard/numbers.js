@@ -157,7 +157,8 @@ export function gather(events) {
 	const all = [];
 	for (const event of events) {
 		const last = all.at(-1);
-		const isSame = event.group && ["event", "leader", "keyspace"].every((name) => last?.[name] === event[name]);
+		const node = event.event === "leader_lost" ? "before" : "leader";
+		const isSame = event.group && ["event", node, "keyspace"].every((name) => last?.[name] === event[name]);
 		if (isSame && Date.parse(event.time) - Date.parse(last.time) < 2000) last.more += 1;
 		else all.push({ ...event, more: 0 });
 	}
