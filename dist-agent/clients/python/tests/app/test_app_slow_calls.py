@@ -10,9 +10,9 @@ from apps import Response, run_app, wait_for
 PROGRAM = """
 import re, time
 from pathlib import Path
-from dist_agent.app import Agent, index, query, serve
+from dist_agent.app import Agent, index, internal, query, serve
 
-class Doc(Agent, name="doc"):
+class Doc(Agent, name="doc", show_state=True):
     number: int = 0
 
     def set(self, number: int) -> None: self.number = number
@@ -27,7 +27,9 @@ class Doc(Agent, name="doc"):
 class Job(Agent, name="job"):
     runs: int = 0
 
-    def plan(self, blocks: bool) -> None: self.cx.timer("t").after(seconds=0).work(blocks)
+    def plan(self, blocks: bool) -> None: self.cx.timer("t").after(seconds=0).run(blocks)
+    @internal
+    def run(self, blocks: bool) -> None: self.work(blocks)
     def work(self, blocks: bool) -> None: self.runs = self.read(blocks) + 1
     @query
     def read(self, blocks: bool = False) -> int:

@@ -8,6 +8,9 @@
 //! ```
 //!
 //! Queries are *equal* if they have the same agent, data, arguments and caller.
+//!
+//! A query in the node's own process cannot be ended, and keeps its thread. So it also holds up its agent's other
+//! queries, and a module may have only a few that hang.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -26,8 +29,10 @@ const LONG_RUN: Duration = Duration::from_millis(500);
 /// A failure is remembered for this multiple of its duration. So a hanging query takes about a tenth of one runner.
 const REMEMBERED_FACTOR: u32 = 10;
 const MAX_REMEMBERED_FOR: Duration = Duration::from_secs(60);
-/// A query in the node's own process cannot be ended. Once it has run for this long, equal ones fail.
+/// A query in the node's own process *hangs* once it has run for this long. Further queries of its agent then fail.
 const MAX_TIME_IN_NODE: Duration = Duration::from_secs(4);
+/// While this many queries of a module hang, no further one begins.
+const MAX_HANGING: usize = 8;
 
 /// The result of a query.
 pub(crate) type Answered = Result<Vec<u8>, HandlerError>;
@@ -51,9 +56,17 @@ struct State {
 /// Queries that run one after the other, in one call.
 struct Run {
     queries: Vec<u64>,
+    in_node: Option<InNode>,
     began: Instant,
     /// The results by query. They are present once the run has ended, and empty if it was short.
     results: OnceLock<BTreeMap<u64, Answered>>,
+}
+
+/// The hashes of the module and the agent whose query runs in the node's own process.
+#[derive(Clone, Copy, PartialEq)]
+struct InNode {
+    module: u64,
+    agent: u64,
 }
 
 /// The way to get the results of queries.
@@ -63,8 +76,10 @@ enum Turn<'a> {
     Shared(Answers),
     /// The first query has failed slowly.
     Failed(String),
-    /// Another run of the query has exceeded [`MAX_TIME_IN_NODE`].
+    /// A query of the same agent hangs.
     Hangs,
+    /// Too many queries of the module hang.
+    Full,
 }
 
 /// Ends a run when it is dropped, also after a panic.
@@ -91,7 +106,10 @@ impl RunningQueries {
         has_limit: bool,
         code: impl FnOnce() -> Answered,
     ) -> (Answered, bool) {
-        match self.turn(&[query], has_limit) {
+        let hash = |text: &str| raft_kv::fingerprint(text.as_bytes());
+        let in_node = || InNode { module: hash(AgentCell::history_group(key).unwrap_or_default()), agent: hash(key) };
+        let advice = "correct the query, and restart the node";
+        match self.turn(&[query], (!has_limit).then(in_node)) {
             Turn::Own(running) => {
                 let answers = [(0, code())];
                 running.end(&answers);
@@ -101,28 +119,31 @@ impl RunningQueries {
             Turn::Shared(mut answers) => (answers.swap_remove(0).1, false),
             Turn::Failed(reason) => (Err(HandlerError::Failed(reason)), true),
             Turn::Hangs => {
-                let advice = "correct it, and restart the node";
-                let reason = format!("the query of agent {key} has not returned within {MAX_TIME_IN_NODE:?}: {advice}");
+                let reason = format!("a query of agent {key} has not returned within {MAX_TIME_IN_NODE:?}: {advice}");
                 (Err(HandlerError::Failed(reason)), true)
+            }
+            Turn::Full => {
+                let reason = format!("agent {key} was not asked, because {MAX_HANGING} of its module hang: {advice}");
+                (Err(HandlerError::Failed(reason)), false)
             }
         }
     }
 
     /// Returns results for some of the first queries. `code` gets the number of those that it may run, and has a limit.
     pub(crate) fn page(&self, queries: &[u64], code: impl FnOnce(usize) -> Answers) -> Answers {
-        match self.turn(queries, true) {
+        match self.turn(queries, None) {
             Turn::Own(running) => {
                 let answers = code(running.run.queries.len());
                 running.end(&answers);
                 answers
             }
             Turn::Shared(answers) => answers,
-            Turn::Failed(_) | Turn::Hangs => Vec::new(),
+            Turn::Failed(_) | Turn::Hangs | Turn::Full => Vec::new(),
         }
     }
 
-    /// Blocks while a long run has one of the queries.
-    fn turn(&self, mut queries: &[u64], has_limit: bool) -> Turn<'_> {
+    /// Blocks while a long run has one of the queries, or occupies a thread for the same agent.
+    fn turn(&self, mut queries: &[u64], in_node: Option<InNode>) -> Turn<'_> {
         let mut state = self.state.lock();
         loop {
             let now = Instant::now();
@@ -132,15 +153,22 @@ impl RunningQueries {
                 return Turn::Failed(format!("{reason}; the query runs again in {seconds} s, or if the agent changes"));
             }
             queries = &queries[..queries.iter().take_while(|query| failure(query).is_none()).count()];
-            let has_any = |run: &Run| run.queries.iter().any(|query| queries.contains(query));
+            let has_any = |run: &Run| {
+                (in_node.is_some() && run.in_node == in_node) || run.queries.iter().any(|query| queries.contains(query))
+            };
             let Some(other) = state.runs.iter().find(|run| now >= run.began + LONG_RUN && has_any(run)).cloned() else {
-                let run = Arc::new(Run { queries: queries.to_vec(), began: now, results: OnceLock::new() });
+                let hanging = state.runs.iter().filter(|run| now >= run.began + MAX_TIME_IN_NODE);
+                let modules = hanging.filter_map(|run| Some(run.in_node?.module));
+                if in_node.is_some_and(|own| modules.filter(|module| *module == own.module).count() >= MAX_HANGING) {
+                    return Turn::Full;
+                }
+                let run = Arc::new(Run { queries: queries.to_vec(), in_node, began: now, results: OnceLock::new() });
                 state.runs.push(run.clone());
                 return Turn::Own(Running { all: self, run });
             };
             let left = MAX_TIME_IN_NODE.saturating_sub(now.duration_since(other.began));
             let is_running = |_: &mut State| other.results.get().is_none();
-            if has_limit {
+            if in_node.is_none() {
                 self.ended.wait_while(&mut state, is_running);
             } else {
                 self.ended.wait_while_for(&mut state, is_running, left);
@@ -190,7 +218,7 @@ mod tests {
     use super::*;
 
     fn begin<'a>(all: &'a RunningQueries, queries: &[u64]) -> Running<'a> {
-        let Turn::Own(running) = all.turn(queries, true) else { panic!("{queries:?} may not run") };
+        let Turn::Own(running) = all.turn(queries, None) else { panic!("{queries:?} may not run") };
         running
     }
 
@@ -208,12 +236,26 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_query_that_cannot_be_ended_fails_only_equal_ones() {
+    async fn a_query_that_cannot_be_ended_fails_equal_ones() {
         let all = RunningQueries::default();
         let _hanging = begin(&all, &[1]);
         assert!(all.one(("k", 1), false, || Ok(Vec::new())).0.is_ok(), "the first run is still young");
         tokio::time::advance(MAX_TIME_IN_NODE).await;
         assert_eq!([1, 2].map(|query| all.one(("k", query), false, || Ok(Vec::new())).1), [true, false]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_agent_loses_one_thread_and_a_module_only_a_few() {
+        let (all, hash) = (RunningQueries::default(), |text: &str| raft_kv::fingerprint(text.as_bytes()));
+        let hang = |number| all.turn(&[0], Some(InNode { module: hash("m"), agent: hash(&format!("q/m/{number}")) }));
+        let runs = |key: &str| all.one((key, 1), false, || Ok(Vec::new())).0.is_ok();
+        let first = hang(0);
+        tokio::time::advance(MAX_TIME_IN_NODE).await;
+        assert_eq!(["q/m/0", "q/m/other"].map(runs), [false, true]);
+        drop(first);
+        let _hanging = Vec::from_iter((0..MAX_HANGING).map(hang));
+        tokio::time::advance(MAX_TIME_IN_NODE).await;
+        assert_eq!(["q/m/other", "q/n/other"].map(runs), [false, true]);
     }
 
     #[test]
