@@ -26,9 +26,6 @@ const OPERATORS: [(&str, Operator); 9] = [
     ("words", Operator::Words),
 ];
 
-/// As milliseconds, these seconds are between 1970 and 1973. So the caller has probably sent seconds.
-const SUSPICIOUS_SECONDS: std::ops::Range<i64> = 100_000..100_000_000;
-
 /// Stands between a column's type and its rule.
 const BEFORE_RULE: &str = ", ";
 /// The rule of a column that is searched by `words`.
@@ -229,9 +226,6 @@ fn operand(shape: &Shape, may_be_null: bool, json: &str, zone: &TimeZone) -> Res
         (found, Shape::Enum(variants)) => found
             .filter(|found| is_known(shape, found))
             .map_or_else(|| wrong(&format!(": use one of {:.1000}", variants.join(", "))), Ok),
-        (Some(Scalar::Time(seconds, _)), _) if json.parse::<i64>().is_ok() && SUSPICIOUS_SECONDS.contains(&seconds) => {
-            wrong(&format!(": it looks like seconds, so send milliseconds, or a text such as {TIME_EXAMPLE}"))
-        }
         (Some(found @ Scalar::Time(..)), _) => {
             json.parse().map_or(Ok(()), check_unit).map_or_else(|reason| wrong(&format!(": {reason}")), |()| Ok(found))
         }

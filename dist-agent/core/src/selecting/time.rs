@@ -63,8 +63,8 @@ pub fn check_unit(millis: f64) -> Result<(), String> {
     let is_open_end = whole > u64::from(u32::MAX) && (is_round(whole) || is_round(whole.saturating_add(1)));
     wrong_unit(whole).filter(|_| !is_open_end).map_or(Ok(()), |(unit, remedy)| {
         Err(format!(
-            "this looks like a time in {unit}, but must be in milliseconds since 1970: {remedy}, or send a time such \
-             as {TIME_EXAMPLE}"
+            "it looks like {unit}, but must be in milliseconds since 1970: if it is a time in {unit}, {remedy}, or \
+             send a time such as {TIME_EXAMPLE}"
         ))
     })
 }

@@ -15,7 +15,15 @@ pub(super) fn words(text: &str) -> impl Iterator<Item = String> {
         if run.is_ascii() {
             return Some(format!(" {} ", run.to_ascii_lowercase()));
         }
-        let parts = Vec::from_iter(folded(run).unicode_words().map(str::to_owned));
+        let (run, mut parts) = (folded(run), Vec::new());
+        for part in run.unicode_words() {
+            // Unicode's rule keeps Katakana together, although Japanese joins such words without spaces.
+            if part.starts_with(|first: char| ('\u{30a0}'..='\u{30ff}').contains(&first)) {
+                parts.extend(part.graphemes(true));
+            } else {
+                parts.push(part);
+            }
+        }
         (!parts.is_empty()).then(|| format!(" {} ", parts.join(" ")))
     })
 }
@@ -76,6 +84,7 @@ mod tests {
             ("हिन्दी", "यह हिन्दी है"),
             ("打印机 iphone", "我的iPhone和打印机坏了"),
             ("プリンター", "ﾌﾟﾘﾝﾀｰが故障"),
+            ("プリンター", "レーザープリンターが故障"),
             ("เครื่องพิมพ์", "เครื่องพิมพ์เสีย"),
         ] {
             assert!(finds(searched, text), "{searched} in {text}");

@@ -70,6 +70,7 @@ CASES = [
     ([("at", ">", "2026-11-01T01:30:00")], ["second-time"]),
     ([("at", "<", "1970-01-01")], ["local-1969", "utc-1969"]),
     ([("at", "<", 0)], ["utc-1969"]),
+    ([("at", "<", 5_097_600_000)], ["local-1969", "utc-1969"]),
     ([("at", "in", ["2026-01-05T09:00:00Z", "2026-01-05T19:00:00"])], ["late", "local-early"]),
     ([("visits", "contains", "2026-01-06T07:30:00Z")], ["local-late"]),
     ([("day", "==", "2026-01-05")], ["local-early", "local-late"]),
@@ -118,7 +119,7 @@ def test_a_list_a_count_a_report_and_a_fix_select_the_same_agents(client: Client
     assert sorted(client.call_all("default", Sale.refund, key=f"fix-{CASES.index((where, keys))}", **search)) == keys
 
 
-@pytest.mark.parametrize(("where", "keys"), [CASES[0], CASES[2], CASES[9]])
+@pytest.mark.parametrize(("where", "keys"), [CASES[0], CASES[2], CASES[10]])
 def test_ctl_selects_the_same_agents_with_each_flag(cluster: Cluster, where: Any, keys: list[str]) -> None:
     conditions = [word for condition in where for word in ["--where", " ".join(condition)]]
 
