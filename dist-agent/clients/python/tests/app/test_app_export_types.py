@@ -107,7 +107,7 @@ CASES: list[dict[str, Any]] = [
         "longest": timedelta.max,
         "votes": {"yes": 1, "Yes": 2, "": 3},
         "steps": {"a": [STEP, None], "A": []},
-        "tree": {"children": [{"children": []}]},
+        "tree": {"children": [{"children": [{"children": [{"children": []}]}]}]},
         "mixed": [2**70, "a"],
     },
     {"text": "'\"\\\n\0\N{LINE SEPARATOR}", "price": Decimal("-12345678901234567.8"), "third": Decimal("250000.00")},
@@ -194,7 +194,7 @@ def test_duckdb_gets_the_stored_values() -> None:
     for name, parse in parsers.items():
         for row in found:
             row[name] = row[name] and parse(row[name])
-    found[0]["tree"]["children"] = list(map(json.loads, found[0]["tree"]["children"]))
+    found[0]["tree"] = json.loads(select('select to_json(tree) tree from "ticket.cases" where _row = 0')[0]["tree"])
     assert found == expected_cases()
     totals = "sum(price) price, sum(wide) wide, sum(wider)::text wider, max(wait) wait, count(t._key) joined"
     assert select(f'select {totals} from "ticket.cases" c left join ticket t on c.other = t._key') == [
