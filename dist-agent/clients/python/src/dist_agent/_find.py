@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypedDict, TypeVar
 from urllib.parse import urlencode
 
@@ -141,6 +142,9 @@ class Search:
 
 def searched(value: object) -> object:
     """Prepares a bound or a prefix for `to_json`. Bytes become numbers, so that no index takes them for a text."""
+    if type(value) is datetime:
+        # A search reads an offset with seconds, which some zones had until 1972. `to_json` would refuse it.
+        return value.isoformat()
     return [searched(item) for item in value] if isinstance(value, bytes | bytearray | list | tuple) else value
 
 
