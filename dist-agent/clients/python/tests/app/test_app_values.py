@@ -158,7 +158,7 @@ def test_a_plain_text_in_a_secret_field_is_refused_with_the_field() -> None:
         pin: SecretStr = SecretStr("")
 
         def go(self) -> None:
-            self.pin = "4111"
+            self.pin = "4111"  # type: ignore[assignment]
 
     message = call(Shop, "go")["message"]
     assert "pin, which got a value of type str" in message
