@@ -168,6 +168,13 @@ def test_a_number_keeps_its_digits_at_any_depth(kind: type, number: str) -> None
         assert (type(value), value) == (kind, Decimal(number)), annotation
 
 
+def test_many_long_numbers_keep_their_digits_and_an_exponent_adds_few() -> None:
+    assert read(list[Decimal], f"[{','.join([LONG] * 20_000)}]") == [Decimal(LONG)] * 20_000
+    assert read(int, "1e38") == 10**38
+    with pytest.raises(ValueError, match="valid integer"):
+        read(int, "1e3999")
+
+
 def test_only_the_numbers_for_exact_types_become_texts() -> None:
     close = "5.000000000000000001"
     expected = (Decimal(5), Decimal(close), 5.0, 5.0, Decimal(close))

@@ -24,7 +24,8 @@ _NO_UNIT = "time_without_unit"
 _ROUNDED = "rounded_number"
 _YES, _NO = "[yes]", "[no]"
 _EXACT_BELOW = 2.0**53
-_MAX_INTEGER_DIGITS = 4_000
+_MAX_ADDED_ZEROS = 40
+"""An exponent may lengthen an `int` by this much. Otherwise a small request could need much memory."""
 
 _SKELETON = bytes(48 if byte in b"0123456789." else 101 if byte in b"eE" else 32 for byte in range(256))
 """Translates digits and points to `0`, and exponents to `e`. This is much faster than a regular expression."""
@@ -93,10 +94,10 @@ class Probe:
 
     def keep_digits(self, data: Any, numbers: frozenset[float], is_stored: bool) -> Any:
         """Turns the long numbers for a `Decimal` or an `int` into texts, which pydantic reads exactly."""
-        quoted = data
+        quoted, copies = data, set[int]()
         for error in self._errors(to_json(data), _ROUNDED, numbers) if self._has_numbers else ():
             if (path := _path(data, error["loc"], error["input"])) is not None:
-                quoted = _quoted(quoted, path, error["ctx"]["kind"])
+                quoted = _quoted(quoted, path, error["ctx"]["kind"], copies)
             # A validator has moved the number.
             elif not is_stored:
                 raise ValueError(f"{_place(error)}: {error['msg']}")
@@ -233,15 +234,17 @@ def _path(data: Any, place: Sequence[int | str], number: float) -> list[Any] | N
     return [] if data == number else None
 
 
-def _quoted(data: Any, path: list[Any], kind: str) -> Any:
+def _quoted(data: Any, path: list[Any], kind: str, copies: set[int]) -> Any:
+    """`copies` has the ids of the containers that are already copied, and may be changed."""
     if path:
-        copy = data.copy()
-        copy[path[0]] = _quoted(data[path[0]], path[1:], kind)
+        copy = data if id(data) in copies else data.copy()
+        copies.add(id(copy))
+        copy[path[0]] = _quoted(data[path[0]], path[1:], kind, copies)
         return copy
     if not isinstance(data, LongNumber):
         return data
     # pydantic reads no exponent in the text of an `int`.
     with suppress(ArithmeticError):
-        if kind == "int" and abs(Decimal(data.text).adjusted()) < _MAX_INTEGER_DIGITS:
+        if kind == "int" and abs(Decimal(data.text).adjusted()) < len(data.text) + _MAX_ADDED_ZEROS:
             return f"{Decimal(data.text):f}"
     return data.text
