@@ -26,7 +26,9 @@ use crate::id::AgentId;
 use crate::state_machine::local_state::search_memory::Reservation;
 use crate::stored::message::{AgentAnswer, AgentQuery, UserQuery};
 
-pub use self::selection::{EncodedAnswer, EncodedPage, EncodedQuery, FoundPage, FoundRow, Selection, unknown_value};
+pub use self::selection::{
+    EncodedAnswer, EncodedPage, EncodedQuery, FoundPage, FoundRow, LongDecimal, Selection, unknown_value,
+};
 pub use self::typed::{Finder, Indexed, Search, SearchPages};
 #[cfg(feature = "node")]
 pub use crate::selecting::groups::{FieldValue, Group, Totals};
@@ -136,23 +138,32 @@ impl Agents {
             }
         }
         let incarnation = inner.quotas.incarnation(&selection.quota, left(deadline)).await?;
-        if selection.has_long_decimal && !selection.allows_incomplete {
-            Box::pin(self.until_exact(selection, deadline)).await?;
+        if selection.long_decimal.is_some() && !selection.allows_incomplete {
+            Box::pin(self.until_decimals_agree(selection, deadline)).await?;
         }
         Ok(incarnation)
     }
 
-    /// Waits until the refresh after an upgrade has replaced all rounded entries.
-    async fn until_exact(&self, selection: &Selection, deadline: Instant) -> Result<(), AgentError> {
+    /// Waits until the entries are all exact or all rounded, like the searched decimal. Otherwise it would miss some.
+    async fn until_decimals_agree(&self, selection: &Selection, deadline: Instant) -> Result<(), AgentError> {
+        let Selection { module, index, long_decimal, .. } = selection;
+        let differs = |edition: &[u64]| match long_decimal {
+            Some(LongDecimal::Rounded) => index.exact_id().is_some_and(|id| edition.contains(&id)),
+            _ => index.is_rounded_in(edition),
+        };
         let (mut pauses, end) = (PAUSES, deadline_in(left(deadline) / 10 * 9));
         loop {
-            let progress = self.inner.keyspace.index_progress(&selection.module).timeout(left(deadline)).await?;
-            if !progress.editions.iter().any(|(edition, count)| *count > 0 && selection.index.is_rounded_in(edition)) {
+            let progress = self.inner.keyspace.index_progress(module).timeout(left(deadline)).await?;
+            if !progress.editions.iter().any(|(edition, count)| *count > 0 && differs(edition)) {
                 return Ok(());
             }
             let next = deadline_in(pauses.step());
             if next >= end {
-                return Err(self.index_building(selection));
+                return Err(Cause::IndexBuilding.not_happened(format!(
+                    "the index {:?} of module {module:?} finds numbers of over 15 digits only after all nodes have the \
+                     same SDK, and have refreshed its entries:",
+                    index.name
+                )));
             }
             tokio::time::sleep_until(next).await;
         }

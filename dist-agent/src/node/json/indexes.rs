@@ -7,7 +7,7 @@ use dist_agent_api::bodies::{IndexDescription, IndexMember};
 use dist_agent_app::keys;
 use dist_agent_core::agent::indexes::Index;
 use dist_agent_core::agent::methods::description::{DescribedIndex, Description, Member};
-use dist_agent_core::agents::finding::{Selection, unknown_value};
+use dist_agent_core::agents::finding::{LongDecimal, Selection, unknown_value};
 use dist_agent_core::generated::schemars::generate::SchemaSettings;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::selecting::time::zone_named;
@@ -59,8 +59,8 @@ impl JsonIndex {
     ) -> Result<Selection, ApiError> {
         let formats = Format::of_members(self.index);
         let index = Index::new(self.index.name, &(self.index.value_type)(), self.index.revision);
-        let mut selection =
-            Selection::new(quota, module, index.with_decimals(formats.contains(&Some(Format::Decimal))));
+        let may_be_decimal = |format: &Option<Format>| matches!(format, Some(Format::Decimal | Format::Unmarked));
+        let mut selection = Selection::new(quota, module, index.with_decimals(formats.iter().any(may_be_decimal)));
         let zone = zone.map(zone_named).transpose().map_err(ApiError::invalid)?;
         let member = |place, position: usize, json| {
             self.member(place, position, formats.get(position).copied().flatten(), json, zone.as_ref())
@@ -80,11 +80,11 @@ impl JsonIndex {
             Bound::Unbounded => None,
         });
         let is_long = |(position, json): (usize, &str)| {
-            formats.get(position) == Some(&Some(Format::Decimal))
-                && keys::decimal(json).is_ok_and(|one| keys::is_long(&one))
+            formats.get(position).is_some_and(may_be_decimal) && keys::decimal(json).is_ok_and(|it| keys::is_long(&it))
         };
-        selection.has_long_decimal =
-            !self.rounds_decimals && prefix.iter().copied().enumerate().chain(bounds).any(is_long);
+        let rounds = self.rounds_decimals || !formats.contains(&Some(Format::Decimal));
+        let has_long = prefix.iter().copied().enumerate().chain(bounds).any(is_long);
+        selection.long_decimal = has_long.then_some(if rounds { LongDecimal::Rounded } else { LongDecimal::Exact });
         Ok(selection)
     }
 

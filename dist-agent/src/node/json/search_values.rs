@@ -34,6 +34,9 @@ pub(super) enum Format {
     /// An app's `Decimal`. Clients may send the same types as for a float.
     #[serde(rename = "float")]
     Decimal,
+    /// An app's float or `Decimal`, from an SDK that does not say which.
+    #[serde(rename = "float")]
+    Unmarked,
 }
 
 /// The use of a value in a search.
@@ -81,8 +84,11 @@ impl Format {
             "date" => Some(Self::Date),
             "uuid" => Some(Self::Uuid),
             "hex" => Some(Self::Hex),
-            "number" if schema["x-decimal"] == true => Some(Self::Decimal),
-            "number" => Some(Self::Float),
+            "number" => Some(match schema["x-decimal"].as_bool() {
+                Some(true) => Self::Decimal,
+                Some(false) => Self::Float,
+                None => Self::Unmarked,
+            }),
             _ => None,
         }
     }
@@ -103,7 +109,9 @@ impl Format {
             Self::Uuid => Some(uuid(&text).into()),
             Self::Hex => Some(hex(&text, place)?.into()),
             // Clients send a `Decimal` as a string.
-            Self::Float => text.parse::<f64>().ok().filter(|number| number.is_finite()).map(Value::from),
+            Self::Float | Self::Unmarked => {
+                text.parse::<f64>().ok().filter(|number| number.is_finite()).map(Value::from)
+            }
             Self::Decimal => None,
         })
     }
@@ -115,7 +123,7 @@ impl Format {
                 .ok()
                 .map(|bytes| String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}"))).into())),
             // The entry of a large integer is rounded, too.
-            Self::Float => Ok(json.parse::<i128>().ok().map(|whole| json!(whole as f64))),
+            Self::Float | Self::Unmarked => Ok(json.parse::<i128>().ok().map(|whole| json!(whole as f64))),
             Self::SystemTime | Self::Date | Self::Uuid | Self::Decimal => Ok(None),
         }
     }

@@ -4,7 +4,7 @@ import json
 import lzma
 import os
 from collections.abc import Iterator
-from decimal import Decimal
+from decimal import Decimal, FloatOperation, localcontext
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,7 @@ from apps import IS_FULL_SIZE, Cluster, node_program, run_app, wait_for
 
 from dist_agent import DistAgentError
 from dist_agent.app import Agent, TestAgents, index
+from dist_agent.app._keys import KeyType
 
 BIG = 25000000000000000001
 RISING = [
@@ -103,6 +104,11 @@ def test_an_index_has_the_exact_order_and_matches(agents: TestAgents) -> None:
     assert agents.sync_cluster.count("default", Sample.by_count, after=-(10**50), before=10**50) == len(amounts)
 
 
+def test_an_index_of_floats_works_if_decimals_refuse_floats() -> None:
+    with localcontext(traps=[FloatOperation]):
+        assert KeyType(float, in_index=True).write(0.5) == 0.5
+
+
 def test_totals_have_all_digits_and_a_value_that_is_too_long_names_its_agent(agents: TestAgents) -> None:
     def totals(field: str, **options: Any) -> Any:
         return agents.sync_cluster.groups("default", Sample, of=[field], **options)[0].of[field]
@@ -151,6 +157,24 @@ def test_every_route_and_ctl_show_all_digits() -> None:
         assert json.loads(cluster.ctl("--output", "json", "show", *name).stdout)["state"]["big"] == BIG + 1
         for command in (["show", *name], ["rows", *name, "seen"], ["query-all", *name[:2], '"get"', "--top", "1"]):
             assert str(BIG + 1) in cluster.ctl(*command).stdout, command
+
+
+def test_a_node_with_an_earlier_sdk_misses_no_exact_entry_in_silence() -> None:
+    unmarked = "from dist_agent.app._keys import _IN_INDEXES\n_IN_INDEXES[Decimal].schema.clear()\nclass Wallet("
+    with run_app(PROGRAM, nodes=2) as cluster:
+        for key, amount in enumerate(RISING):
+            cluster.agent("wallet", str(key)).command({"put": {"balance": amount}})
+        earlier = next(node for node in cluster.nodes if node is not cluster.leader("wallet", "5"))
+        earlier.restart(PROGRAM.replace("class Wallet(", unmarked))
+
+        def search(amount: str) -> Any:
+            path = "/v1/find/default/wallet/by_balance"
+            return earlier.request("POST", path, {"prefix": [amount]}, {"X-Timeout-Ms": "3000"}).json()
+
+        assert [row["key"] for row in search("0.40")["agents"]] == ["2"]
+        found = search(RISING[5])
+        # If the node has become the leader, it has rounded the entries again.
+        assert "have the same SDK" in found.get("message", "") or "5" in [row["key"] for row in found["agents"]]
 
 
 def test_the_entries_of_the_last_release_become_exact_when_the_upgrade_is_finalized(tmp_path: Path) -> None:

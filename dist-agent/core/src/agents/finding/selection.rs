@@ -55,6 +55,15 @@ pub struct FoundRow<V, T> {
     pub fields: Option<Box<str>>,
 }
 
+/// How a search has encoded a decimal that has more digits than a float.
+#[derive(Debug, Clone, Copy)]
+pub enum LongDecimal {
+    /// With all digits.
+    Exact,
+    /// As the nearest float, because the upgrade is not finalized, or the node's app has an earlier SDK.
+    Rounded,
+}
+
 /// The request for one page, with encoded members. The bounds apply to the member after the prefix.
 #[derive(Debug, Clone)]
 #[allow(missing_docs, reason = "public only for the node")]
@@ -67,8 +76,8 @@ pub struct Selection {
     pub upper: Bound<Vec<u8>>,
     pub is_reverse: bool,
     pub allows_incomplete: bool,
-    /// Whether the prefix or a bound has digits that rounded entries lack. The search then waits for their refresh.
-    pub has_long_decimal: bool,
+    /// Set if the prefix or a bound has more digits than a float. The search waits until all entries have its form.
+    pub long_decimal: Option<LongDecimal>,
     pub cursor: Option<String>,
     pub limit: u32,
     pub timeout: Duration,
@@ -95,7 +104,7 @@ impl Selection {
             upper: Bound::Unbounded,
             is_reverse: false,
             allows_incomplete: false,
-            has_long_decimal: false,
+            long_decimal: None,
             cursor: None,
             limit: MAX_KEYS_PER_REQUEST,
             timeout: DEFAULT_TIMEOUT,

@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
+from math import isfinite
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
 from uuid import UUID
@@ -124,7 +125,7 @@ def _choice(written: dict[Any, Any]) -> Member | None:
 
 
 def _finite(number: float | Decimal) -> float | Decimal:
-    if not Decimal(number).is_finite():
+    if not (number.is_finite() if isinstance(number, Decimal) else isfinite(number)):
         raise ValueError(f"an index cannot contain {number}: return a finite number, or None")
     return number
 
@@ -156,7 +157,7 @@ _IN_INDEXES: dict[Any, Member] = {
         # The node recognizes a time by this text.
         {"description": "Milliseconds since 1970."},
     ),
-    float: Member("float", (float, int), lambda number: float(_finite(number)), float),
+    float: Member("float", (float, int), lambda number: _finite(float(number)), float, {"x-decimal": False}),
     # Another kind would rebuild the existing indexes, and stop their searches meanwhile.
     Decimal: Member("float", (Decimal, int), lambda number: _finite(Decimal(number)), Decimal, {"x-decimal": True}),
 }
