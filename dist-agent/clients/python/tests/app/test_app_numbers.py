@@ -160,7 +160,7 @@ def test_every_route_and_ctl_show_all_digits() -> None:
 
 
 def test_a_node_with_an_earlier_sdk_misses_no_exact_entry_in_silence() -> None:
-    unmarked = "from dist_agent.app._keys import _IN_INDEXES\n_IN_INDEXES[Decimal].schema.clear()\nclass Wallet("
+    unmarked = "from dist_agent.app._keys import _IN_INDEXES\n_IN_INDEXES[Decimal].details.clear()\nclass Wallet("
     with run_app(PROGRAM, nodes=2) as cluster:
         for key, amount in enumerate(RISING):
             cluster.agent("wallet", str(key)).command({"put": {"balance": amount}})
