@@ -135,5 +135,13 @@ function readCount(answer: NodeAnswer): CountPage {
 function readGroups(answer: NodeAnswer): readonly Group[] {
   const found = (parse(textOf(answer)) as { groups?: readonly Group[] }).groups;
   if (found === undefined) throw new TypeError("the response has no groups");
-  return found;
+  return found.map((group) => {
+    const totals = Object.entries(group.of).map(([name, one]) => [name, { ...one, mean: plainMean(one.mean) }]);
+    return { ...group, of: Object.fromEntries(totals) as Group["of"] };
+  });
+}
+
+/** Most means have endless digits, so each becomes a `number`, unless that would change its whole part. */
+function plainMean(mean: unknown): unknown {
+  return typeof mean === "string" && Math.abs(Number(mean)) <= Number.MAX_SAFE_INTEGER ? Number(mean) : mean;
 }

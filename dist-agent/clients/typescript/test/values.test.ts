@@ -58,6 +58,14 @@ test("a fraction whose digits a number would change is read as a string", () => 
   assert.deepEqual(parse("[0.30000000000000004,2.5000000000000000000,5e-324,0e-400]"), [0.1 + 0.2, 2.5, 5e-324, 0]);
 });
 
+test("a mean is a number, unless that would change its whole part", async (context) => {
+  const means = ["1.666666666666666666666666667", 1.5, "9007199254740993.5", "2026-01-05T14:30:00Z"];
+  const groups = means.map((mean) => ({ by: [], count: 3, of: { field: { count: 3, mean } } }));
+  const [client] = await connect(context, [{ groups }]);
+  const found = await client.groups("q", "m", "-", { of: ["field"] });
+  assert.deepEqual(found.map((group) => group.of["field"]?.mean), [5 / 3, ...means.slice(1)]);
+});
+
 test("the units of a budget keep their digits", async (context) => {
   const left = { tokens: 10n ** 18n - 1n, calls: 5 };
   const [client] = await connect(context, [{ reply: { taken: { left } } }]);

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from decimal import Decimal
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypedDict, TypeVar
 from urllib.parse import urlencode
 
@@ -98,6 +100,7 @@ class Totals:
     min: Any
     max: Any
     mean: Any
+    """For numbers, it is a float below 2^53. If the search has named the class, a `Decimal` field gives a `Decimal`."""
 
 
 @dataclass(frozen=True)
@@ -137,7 +140,15 @@ class Search:
 
     def groups(self, by: Sequence[str], of: Sequence[str]) -> Request[list[Group]]:
         """Builds the request for all groups."""
-        return _request([*self.names, "count"], {**self.options, "by": by, "of": of}, _groups)
+        return self._groups(by, of, plain_mean)
+
+    def _groups(self, by: Sequence[str], of: Sequence[str], mean: Callable[[Any], Any]) -> Request[list[Group]]:
+        return _request([*self.names, "count"], {**self.options, "by": by, "of": of}, partial(_groups, mean))
+
+
+def plain_mean(mean: Any) -> Any:
+    """Most means have endless digits, so each becomes a float, unless that would change its whole part."""
+    return float(mean) if isinstance(mean, int | Decimal) and -(2**53) < mean < 2**53 else mean
 
 
 def searched(value: object) -> object:
@@ -179,9 +190,9 @@ def _count(answer: Answer) -> tuple[int, str | None]:
     return int(found["count"]), found.get("next")
 
 
-def _groups(answer: Answer) -> list[Group]:
+def _groups(mean: Callable[[Any], Any], answer: Answer) -> list[Group]:
     def totals(found: dict[str, Any]) -> Totals:
-        return Totals(*(found[name] for name in ("count", "sum", "min", "max", "mean")))
+        return Totals(*(found[name] for name in ("count", "sum", "min", "max")), mean(found["mean"]))
 
     return [
         Group(tuple(group["by"]), group["count"], {name: totals(one) for name, one in group["of"].items()})

@@ -125,6 +125,15 @@ def test_totals_have_all_digits_and_a_value_that_is_too_long_names_its_agent(age
     assert totals("vast", allow_incomplete=True).sum == 7
 
 
+def test_the_type_of_a_mean_does_not_depend_on_its_digits(agents: TestAgents) -> None:
+    for key, count in enumerate([1, 2, 2]):
+        agents.get(Sample, "default", str(key)).put(Decimal(count), count)
+    typed = agents.sync_cluster.groups("default", Sample, of=["count", "amount"])[0].of
+    plain = agents.sync_cluster.groups("default", "sample", "-", of=["count", "amount"])[0].of
+    assert [repr(one.mean) for one in (typed["count"], plain["count"], plain["amount"])] == [repr(5 / 3)] * 3
+    assert round(typed["amount"].mean, 27) == Decimal(5) / 3
+
+
 def balances(cluster: Cluster, **search: object) -> list[Decimal]:
     response = cluster.nodes[-1].request("POST", "/v1/find/default/wallet/by_balance", search)
     assert response.status == 200, response.text

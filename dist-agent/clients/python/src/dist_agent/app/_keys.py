@@ -159,5 +159,11 @@ _IN_INDEXES: dict[Any, Member] = {
     ),
     float: Member("float", (float, int), lambda number: _finite(float(number)), float, {"x-decimal": False}),
     # Another kind would rebuild the existing indexes, and stop their searches meanwhile.
-    Decimal: Member("float", (Decimal, int), lambda number: _finite(Decimal(number)), Decimal, {"x-decimal": True}),
+    Decimal: Member(
+        "float",
+        (Decimal, int),
+        lambda number: _finite(Decimal(number)),
+        lambda number: Decimal(str(number)),
+        {"x-decimal": True},
+    ),
 }

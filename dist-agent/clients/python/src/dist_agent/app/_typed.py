@@ -8,8 +8,7 @@ from dataclasses import dataclass, replace
 from datetime import date, datetime
 from decimal import Decimal
 from functools import lru_cache
-from json import loads
-from typing import Any, Self, TypeVar, cast, get_type_hints
+from typing import Any, Self, TypeVar, get_type_hints
 from urllib.parse import unquote
 
 from pydantic import BaseModel, TypeAdapter
@@ -19,7 +18,7 @@ from .. import _requests as requests
 from .._batch import MAX_COMMANDS
 from .._core import Answer, Kind, Problem
 from .._errors import DistAgentError, NotFound, NotHappened, Refused, ReplyLost, UnknownOutcome
-from .._find import ALL, Found, FoundPage, Group, Module, Search, Totals
+from .._find import ALL, Found, FoundPage, Group, Module, Search, Totals, plain_mean
 from .._requests import Request
 from ._definition import Definition, definition_of
 from ._fields import as_operand, as_stored, kind_of, shape_at
@@ -35,7 +34,7 @@ _TOTALS: dict[str, tuple[Callable[[Any], Any], ...]] = {
     # The sum, the lowest or highest value, and the mean.
     "time": (str, datetime.fromisoformat, datetime.fromisoformat),
     "date": (str, date.fromisoformat, datetime.fromisoformat),
-    "decimal": (Decimal, Decimal, Decimal),
+    "decimal": (Decimal, Decimal, lambda mean: Decimal(str(mean))),
 }
 
 
@@ -79,15 +78,6 @@ def _converted(request: Request[Any], what: str, convert: Callable[[Any], T]) ->
             raise Refused(Problem(Kind.REFUSED, "unfit_reply", message, answer.status)) from error
 
     return replace(request, read=read, as_error=_as_error)
-
-
-def _with_digits(request: Request[T], is_needed: bool) -> Request[tuple[T, Any]]:
-    """Adds the JSON of the answer to the result, with a `Decimal` for each fraction. A float would lose digits."""
-
-    def read(answer: Answer) -> tuple[T, Any]:
-        return request.read(answer), loads(answer.body, parse_float=Decimal) if is_needed else None
-
-    return replace(cast("Request[Any]", request), read=read)
 
 
 def _as_error(error: DistAgentError) -> DistAgentError:
@@ -198,22 +188,18 @@ class TypedSearch(Search):
         return cls((quota, name, index), options, agents, typed_index, query, model)
 
     def page(self, cursor: str | None, limit: int | None) -> Request[FoundPage]:
-        def convert(found: tuple[FoundPage, Any]) -> FoundPage:
-            (page, exact), rows = found, found[0].agents
-            if exact:
-                rows = [replace(row, value=one["value"]) for row, one in zip(rows, exact["agents"], strict=True)]
-            return FoundPage([self._row(row) for row in rows], page.next)
+        def convert(page: FoundPage) -> FoundPage:
+            return FoundPage([self._row(row) for row in page.agents], page.next)
 
-        request = _with_digits(super().page(cursor, limit), self.index is not None and self.index.has_decimals)
-        return _converted(request, "a row", convert)
+        return _converted(super().page(cursor, limit), "a row", convert)
 
     def groups(self, by: Sequence[str], of: Sequence[str]) -> Request[list[Group]]:
-        def convert(group: Group, exact: Any) -> Group:
-            totals = {name: self._totals(name, one, exact["of"][name]["mean"]) for name, one in group.of.items()}
+        def convert(group: Group) -> Group:
+            totals = {name: self._totals(name, one) for name, one in group.of.items()}
             return Group(tuple(map(self._group_name, by, group.by)), group.count, totals)
 
-        request = _with_digits(super().groups(by, of), is_needed=True)
-        return _converted(request, "a group", lambda found: list(map(convert, found[0], found[1]["groups"])))
+        exact = self._groups(by, of, mean=lambda exact: exact)
+        return _converted(exact, "a group", lambda groups: list(map(convert, groups)))
 
     def _row(self, row: Found) -> Found:
         value = row.value if self.index is None else self.index.read(row.value)
@@ -251,12 +237,12 @@ class TypedSearch(Search):
             return (datetime if period == "hour" else date).fromisoformat(data)
         return self._field(path, data)
 
-    def _totals(self, path: str, totals: Totals, exact_mean: object) -> Totals:
+    def _totals(self, path: str, totals: Totals) -> Totals:
         shape = self._shape(path)
         if shape is None or (readers := _TOTALS.get(kind_of(shape))) is None:
-            return totals
+            return replace(totals, mean=plain_mean(totals.mean))
         total, end, mean = readers
-        pairs = ((total, totals.sum), (end, totals.min), (end, totals.max), (mean, exact_mean))
+        pairs = ((total, totals.sum), (end, totals.min), (end, totals.max), (mean, totals.mean))
         return Totals(totals.count, *(None if data is None else read(data) for read, data in pairs))
 
 
