@@ -84,9 +84,8 @@ pub use dist_agent_client as client;
 
 use self::session::{AtEndOfInput, Session};
 
-/// The nodes' defaults with `--app`. A method may wait in a debugger, and a running task must not delay a reload.
-const APP_DEFAULTS: [(&str, &str); 2] =
-    [("DIST_AGENT_APP_TIMEOUT", "never"), ("DIST_AGENT_SINK_STOP_TIMEOUT", "500ms")];
+/// The nodes' defaults with `--app`. A running task must not delay a reload.
+const APP_DEFAULTS: [(&str, &str); 1] = [("DIST_AGENT_SINK_STOP_TIMEOUT", "500ms")];
 
 /// The command-line arguments of the console.
 #[derive(Clone, Debug, Args)]
