@@ -122,8 +122,20 @@ fn condition(given: &str) -> Result<(&str, &str, RawJson), CtlError> {
             "--where {given:?} is not a field, an operator and a value: write, for example, --where 'status == open'"
         ))),
         operand if operator == "words" && !operand.starts_with('"') => Ok((field, operator, to_raw_value(operand)?)),
+        operand if has_further_condition(operand) => Err(CtlError::Input(format!(
+            "--where {given:?} seems to have several conditions: give one --where for each, which must all hold. For \
+             alternatives, use the operator `in`. If the value is one text, put it in double quotes"
+        ))),
         operand => Ok((field, operator, member(operand)?)),
     }
+}
+
+/// Whether a text without quotes continues with `and`, `or` or a comma, and then with an operator.
+fn has_further_condition(operand: &str) -> bool {
+    let is_joint = |word: &str| ["and", "or", "&&", "||"].contains(&&*word.to_lowercase()) || word.ends_with(',');
+    let is_operator = |word: &str| word.contains(['=', '<', '>']) || ["in", "contains", "words"].contains(&word);
+    let rest = operand.split_whitespace().skip_while(|word| !is_joint(word)).skip(1);
+    !operand.starts_with(['"', '[']) && rest.take(2).any(is_operator)
 }
 
 /// A line for `ctl load`. It must neither reach another tenant, nor bring back an agent that is erased before the load.
@@ -166,6 +178,10 @@ fn member(given: &str) -> Result<RawJson, CtlError> {
     if given.starts_with(['"', '\'', '“', '„', '‘', '[', '{']) {
         return Ok(serde_json::from_slice(&input::json_of(&format!("the value {given}"), given)?)?);
     }
+    if ["None", "NULL", "True", "False"].contains(&given) {
+        let remedy = "write null, true or false. If it is a text, put it in double quotes";
+        return Err(CtlError::Input(format!("the value {given} is not JSON: {remedy}")));
+    }
     Ok(serde_json::from_str::<RawJson>(given).or_else(|_| to_raw_value(given))?)
 }
 
@@ -196,8 +212,18 @@ mod tests {
         for text in ["ann@shop.test", "Ann Lee", "", "1.10.2", "007", "+4930123", "2026-01-01"] {
             assert_eq!(member(text).unwrap().get(), format!("\"{text}\""));
         }
-        for broken in ["[ann]", "“ann”", "\"ann", "'ann'"] {
+        for broken in ["[ann]", "“ann”", "\"ann", "'ann'", "None", "True"] {
             assert!(matches!(member(broken), Err(CtlError::Input(_))), "{broken}");
+        }
+    }
+
+    #[test]
+    fn several_conditions_in_one_flag_are_not_taken_for_a_text() {
+        for several in ["note != paid and amount > 5", "a == 1 OR b=2", "a == x, tags contains VIP"] {
+            assert!(matches!(condition(several), Err(CtlError::Input(_))), "{several}");
+        }
+        for one in ["name == Smith and Sons", r#"note == "a and b > 5""#, r#"a in ["x", "y=1"]"#, "t words a or in"] {
+            assert!(condition(one).is_ok(), "{one}");
         }
     }
 }

@@ -23,6 +23,8 @@ pub(super) const PERIODS: [&str; 5] = ["hour", "day", "week", "month", "year"];
 /// The years 2001 to 2099, in seconds since 1970. Only these times are recognized in a wrong unit, so that callers
 /// can use 0 for "now", and their largest integer for "never".
 const LIKELY_SECONDS: Range<u64> = 1_000_000_000..4_102_444_800;
+/// The years that are recognized in a number such as 2026 or 20261025.
+const LIKELY_YEARS: Range<u64> = 1_900..2_101;
 /// Each unit with its number per second, and its conversion to ms.
 const WRONG_UNITS: [(&str, u64, &str); 3] = [
     ("seconds", 1, "multiply it by 1000"),
@@ -58,6 +60,14 @@ pub fn wrong_unit(millis: u64) -> Option<(&'static str, &'static str)> {
 /// Refuses a searched number that is probably not in milliseconds.
 pub fn check_unit(millis: f64) -> Result<(), String> {
     let whole = millis as u64;
+    let (year, month, day) = (whole / 10_000, whole / 100 % 100, whole % 100);
+    let is_date = LIKELY_YEARS.contains(&year) && (1..=12).contains(&month) && (1..=31).contains(&day);
+    if is_date || LIKELY_YEARS.contains(&whole) {
+        return Err(format!(
+            "it looks like a year or a date, but would count as milliseconds since 1970: send a time such as \
+             {TIME_EXAMPLE}"
+        ));
+    }
     // Programs write 10^15 or 2^60 for "no end", which selects the right rows.
     let is_round = |number: u64| number.is_power_of_two() || number.to_string().trim_end_matches('0').len() == 1;
     let is_open_end = whole > u64::from(u32::MAX) && (is_round(whole) || is_round(whole.saturating_add(1)));
@@ -149,10 +159,11 @@ mod tests {
 
     #[test]
     fn only_likely_times_in_another_unit_are_refused() {
-        for millis in [0.0, -1.8e9, 7.0, 1.8e12, 1e15, 1e18, 2_f64.powi(50) - 1.0, 2_f64.powi(53), 1e300] {
+        for millis in [0.0, -1.8e9, 7.0, 5_000.0, 2e7, 1.8e12, 1e15, 1e18, 2_f64.powi(50) - 1.0, 2_f64.powi(53), 1e300]
+        {
             assert_eq!(check_unit(millis), Ok(()));
         }
-        for other in [1_798_761_600.5, 2e9, f64::from(i32::MAX), 1.8e15, 1.8e18] {
+        for other in [1_798_761_600.5, 2e9, f64::from(i32::MAX), 1.8e15, 1.8e18, 2_026.0, 20_261_025.0] {
             assert!(check_unit(other).is_err(), "{other}");
         }
     }
