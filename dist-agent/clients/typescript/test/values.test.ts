@@ -61,7 +61,7 @@ test("a fraction whose digits a number would change is read as a string", () => 
 test("a mean is a number, unless that would change its whole part", async (context) => {
   const means = ["1.666666666666666666666666667", 1.5, "9007199254740993.5", "2026-01-05T14:30:00Z"];
   const groups = means.map((mean) => ({ by: [], count: 3, of: { field: { count: 3, mean } } }));
-  const [client] = await connect(context, [{ groups }]);
+  const [client] = await connect(context, [{ bytes: JSON.stringify({ groups }) }]);
   const found = await client.groups("q", "m", "-", { of: ["field"] });
   assert.deepEqual(found.map((group) => group.of["field"]?.mean), [5 / 3, ...means.slice(1)]);
 });

@@ -192,7 +192,7 @@ def _count(answer: Answer) -> tuple[int, str | None]:
 
 def _groups(mean: Callable[[Any], Any], answer: Answer) -> list[Group]:
     def totals(found: dict[str, Any]) -> Totals:
-        return Totals(*(found[name] for name in ("count", "sum", "min", "max")), mean(found["mean"]))
+        return Totals(found["count"], found["sum"], found["min"], found["max"], mean(found["mean"]))
 
     return [
         Group(tuple(group["by"]), group["count"], {name: totals(one) for name, one in group["of"].items()})

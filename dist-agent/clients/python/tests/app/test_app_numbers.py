@@ -105,7 +105,8 @@ def test_an_index_has_the_exact_order_and_matches(agents: TestAgents) -> None:
 
 
 def test_an_index_of_floats_works_if_decimals_refuse_floats() -> None:
-    with localcontext(traps=[FloatOperation]):
+    with localcontext() as context:
+        context.traps[FloatOperation] = True
         assert KeyType(float, in_index=True).write(0.5) == 0.5
 
 
