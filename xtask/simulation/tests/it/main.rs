@@ -114,7 +114,7 @@ fn a_search_that_ignores_empty_pages_is_found() {
 #[test]
 #[ignore = "long"]
 fn a_filter_that_counts_strays_is_found() {
-    const FIRST_SEED: usize = 6_001_158;
+    const FIRST_SEED: usize = 6_001_842;
     let may_find = |plan: &Plan| is_short_with_moving_index(plan) && !plan.has(Feature::App);
     assert!(Plant::Strays.find(FIRST_SEED, may_find).contains("a filter is wrong"));
 }
@@ -170,7 +170,7 @@ fn backlogs_cron_timers_and_reasons_meet_the_other_features() {
         "a call of a missing agent",
         "a cron timer that is put back",
     ];
-    assert_reached(paths, &[253_999, 124_497], has_all);
+    assert_reached(paths, &[253_999, 124_497, 172_465], has_all);
     assert_reached(vec!["a backlog from pages"], &[], |plan| {
         plan.scale.max_rows > 1_000 && !plan.has(Feature::Rows) && plan.max_pause_ms == 1_500
     });
@@ -179,7 +179,7 @@ fn backlogs_cron_timers_and_reasons_meet_the_other_features() {
 #[test]
 #[ignore = "long"]
 fn callbacks_and_the_ids_of_timers_meet_the_other_features() {
-    assert_reached(vec!["a callback of an ended agent", "a restored timer that delivers"], &[], |plan| {
+    assert_reached(vec!["a callback of an ended agent", "a restored timer that delivers"], &[457, 5_535], |plan| {
         use Feature::*;
         let has_features = [Timers, Effects, Rewind, End, Erase, Restore, Moves].into_iter().all(|it| plan.has(it));
         let is_small = plan.scale.max_row_bytes == 300 && plan.max_pause_ms == 200 && !plan.has(Upgrade);
@@ -208,14 +208,14 @@ fn forgetting_meets_the_other_features() {
 #[test]
 #[ignore = "long"]
 fn refusals_outlive_erasures_also_after_an_upgrade() {
-    for (path, is_upgraded) in [("an erased refusal", false), ("an erased refusal after an upgrade", true)] {
+    let cases = [("an erased refusal", false, 7_003_334), ("an erased refusal after an upgrade", true, 7_032_036)];
+    for (path, is_upgraded, first_seed) in cases {
         let may_reach = |plan: &Plan| {
             use Feature::*;
             let is_small = plan.scale.max_row_bytes == 300 && plan.max_pause_ms == 20 && !plan.has(App);
             is_small && plan.has(Upgrade) == is_upgraded && [Repeats, Erase, Moves].into_iter().all(|it| plan.has(it))
         };
-        let seeds =
-            (plan::FIRST_FORGET_SEED as usize..).filter(|seed| may_reach(&Plan::new(&mut Random(*seed as u64))));
+        let seeds = (first_seed..).filter(|seed: &usize| may_reach(&Plan::new(&mut Random(*seed as u64))));
         assert_reached(vec![path], &Vec::from_iter(seeds.take(500)), |_| true);
     }
 }
@@ -229,7 +229,8 @@ fn refreshed_indexes_meet_the_other_features() {
         let has_features = [Refresh, Effects, Restore].into_iter().all(|it| plan.has(it));
         is_small && has_features && plan.memory_bytes.contains(&Some(1 << 20)) && plan.faults.contains(&Fault::FullDisk)
     };
-    let seeds = (plan::FIRST_REFRESH_SEED as usize..).filter(|seed| has_all(&Plan::new(&mut Random(*seed as u64))));
+    let seeds =
+        (plan::FIRST_REFRESH_SEED as usize + 98_850..).filter(|seed| has_all(&Plan::new(&mut Random(*seed as u64))));
     let paths = vec!["a refresh after a changed body", "a refresh after a check"];
     assert_reached(paths, &Vec::from_iter(seeds.take(20)), has_all);
 }
@@ -262,16 +263,21 @@ fn the_releases_and_tasks_of_an_app_meet_the_other_features() {
     assert_reached(paths, &[2_066_081], is_short_with_deploys);
 }
 
-#[test]
-#[ignore = "long"]
-fn heavy_deploys_take_each_way_back() {
-    let paths = vec![
-        "a rollback of some nodes' app",
-        "a rewind of a converted till",
-        "a restore of a converted till",
-        "a task that a fault has repeated",
-    ];
-    assert_reached(paths, &[2_099_315, 2_068_137], is_short_with_deploys);
+/// The filter for heavy tests finds only those in a module.
+mod deploys {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn heavy_deploys_take_each_way_back() {
+        let paths = vec![
+            "a rollback of some nodes' app",
+            "a rewind of a converted till",
+            "a restore of a converted till",
+            "a task that a fault has repeated",
+        ];
+        assert_reached(paths, &[2_099_315, 2_068_137], is_short_with_deploys);
+    }
 }
 
 #[test]
