@@ -29,8 +29,11 @@ T = TypeVar("T")
 _BYTECODE = tempfile.TemporaryDirectory(prefix="dist-agent-bytecode-")
 atexit.register(_BYTECODE.cleanup)
 
+# Only the client's tests need trio. The HTTP library would import it in each runner, in a third of its start.
+Path(_BYTECODE.name, "trio.py").write_text("raise ImportError")
+
 ENVIRONMENT = os.environ | {
-    "PYTHONPATH": str(Path(dist_agent.__file__).parents[1]),
+    "PYTHONPATH": os.pathsep.join([str(Path(dist_agent.__file__).parents[1]), _BYTECODE.name]),
     # Without a cache, each runner spends most of its start on compiling its imports.
     "PYTHONDONTWRITEBYTECODE": "",
     "PYTHONPYCACHEPREFIX": _BYTECODE.name,
