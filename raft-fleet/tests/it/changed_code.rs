@@ -289,7 +289,8 @@ async fn replicas_that_differ_are_reported_and_one_call_replaces_each() {
         sell(&fleets[0]).await;
         assert_all_have::<Three>(&fleets[wrong..=wrong], total + 3).await;
         restart::<Two>(&world, &mut fleets, wrong, false).await;
-        assert!(timeout(Duration::from_secs(5), fleets[wrong].wait_safe()).await.is_err());
+        // Leaderships move for some seconds after a restart, and a new leader must compare the replicas again.
+        assert!(timeout(Duration::from_secs(20), fleets[wrong].wait_safe()).await.is_err());
         let [problem] = &problems(&fleets).await[..] else { panic!("{:?}", problems(&fleets).await) };
         assert_eq!((problem.code, &*problem.subject, problem.is_critical), ("replicas_differ", "g", true));
 
