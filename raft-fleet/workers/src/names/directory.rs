@@ -194,7 +194,7 @@ impl Directory {
 
     fn started(&mut self, name: &Name, token: u64, result: Result<(), Name>) {
         let has_failed = result.is_err();
-        let Some(record) = self.runs.started(name, token, !has_failed) else { return };
+        let Some(record) = self.runs.started(&mut self.out, name, token, result.as_ref().err()) else { return };
         let is_known = self.has_started(name, record, result);
         if has_failed {
             self.runs.remove(&self.nodes, &mut self.out, name, token, is_known);

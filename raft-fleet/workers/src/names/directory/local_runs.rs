@@ -5,7 +5,7 @@
 //! increasing number called a *token*. An *attached* worker is an existing task that has requested a name. No node can
 //! restart such a worker. A *ticket* identifies a request that this node still has to answer.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeBounds};
 
 use super::super::by_run::ByRun;
@@ -53,6 +53,8 @@ pub(super) struct LocalRuns {
     /// The runs that still need a successful call to their registrar.
     pending_calls: BTreeSet<Key>,
     last_called: Option<Key>,
+    /// The requests whose workers were still starting when this node lost their names, each with its answer so far.
+    callers: BTreeMap<Key, (Ticket, Answer)>,
 }
 
 fn key(name: &Name, token: u64) -> Key {
@@ -61,7 +63,13 @@ fn key(name: &Name, token: u64) -> Key {
 
 impl LocalRuns {
     pub(super) fn new(here: ProcessId) -> Self {
-        Self { here, runs: ByRun::default(), pending_calls: BTreeSet::new(), last_called: None }
+        Self {
+            here,
+            runs: ByRun::default(),
+            pending_calls: BTreeSet::new(),
+            last_called: None,
+            callers: BTreeMap::new(),
+        }
     }
 
     fn run(&self, token: u64) -> Run {
@@ -108,6 +116,21 @@ impl LocalRuns {
         let Record { origin, run, args } = record;
         self.runs.insert(name.clone(), run.token, LocalRun { origin, args: args.clone(), phase: Phase::Starting });
         out.effects.push(Effect::Start { name, token: run.token, args: args.unwrap_or_default(), state, previous });
+    }
+
+    /// Takes over the request that has started a run, because the name has a new registrar. That node records the run
+    /// even if it is still starting, so an early answer would look like a success.
+    pub(super) fn keep_caller(&mut self, out: &mut Outbox, name: &Name, token: u64, ticket: Ticket) {
+        match self.runs.get(name, token).map(|local| &local.phase) {
+            Some(Phase::Starting) => drop(self.callers.insert(key(name, token), (ticket, Answer::Lost(None)))),
+            _ => out.reply(ticket, Answer::Lost(None)),
+        }
+    }
+
+    fn answer_caller(&mut self, out: &mut Outbox, name: &Name, token: u64) {
+        if let Some((ticket, answer)) = self.callers.remove(&key(name, token)) {
+            out.reply(ticket, answer);
+        }
     }
 
     /// Asks the registrar to register a name for an existing task.
@@ -162,7 +185,10 @@ impl LocalRuns {
         let local = self.runs.get_mut(&name, token)?;
         let mut again = None;
         match (&local.phase, reply) {
-            (Phase::Over { .. }, Some(Answer::Done)) => drop(self.runs.remove(&name, token)),
+            (Phase::Over { .. }, Some(Answer::Done)) => {
+                self.runs.remove(&name, token);
+                self.answer_caller(out, &name, token);
+            }
             (Phase::Frozen(None), Some(Answer::Found(found))) if found == Some(run) => {
                 local.phase = Phase::Running;
                 out.effects.push(Effect::Resume { name, token });
@@ -235,11 +261,15 @@ impl LocalRuns {
                 out.reply(ticket, Answer::Lost(None));
             }
         }
+        std::mem::take(&mut self.callers).into_values().for_each(|(ticket, _)| out.reply(ticket, Answer::Lost(None)));
         self.pending_calls = self.runs.iter().map(|(name, token, _)| key(name, token)).collect();
     }
 
     /// Ends a run at its registrar's request, and answers the request when the run has ended.
     pub(super) fn end(&mut self, out: &mut Outbox, ticket: Ticket, name: Name, run: Run, why: EndReason) {
+        if run.host == self.here {
+            self.answer_caller(out, &name, run.token);
+        }
         let Some(local) = self.runs.get_mut(&name, run.token).filter(|_| run.host == self.here) else {
             return out.reply(ticket, Answer::Done);
         };
@@ -298,13 +328,27 @@ impl LocalRuns {
 
     /// Handles the outcome of a worker's start. Returns the worker's record, or `None` if the run was not in
     /// `Phase::Starting`.
-    pub(super) fn started(&mut self, name: &Name, token: u64, is_running: bool) -> Option<Record> {
+    pub(super) fn started(
+        &mut self,
+        out: &mut Outbox,
+        name: &Name,
+        token: u64,
+        failure: Option<&Name>,
+    ) -> Option<Record> {
         let run = self.run(token);
         let local = self.runs.get_mut(name, token).filter(|local| matches!(local.phase, Phase::Starting))?;
         // If a restart or a move fails, the worker keeps its name and must be started again.
         let again = local.origin != run;
-        local.phase = if is_running { Phase::Running } else { Phase::Over { again } };
-        Some(local.record(run))
+        local.phase = if failure.is_none() { Phase::Running } else { Phase::Over { again } };
+        let record = local.record(run);
+        if let Some((_, answer)) = self.callers.get_mut(&key(name, token)) {
+            *answer = failure.cloned().map_or(Answer::Lost(Some(run)), Answer::StartFailed);
+            // A failure is reported only when the registrar has freed the name.
+            if failure.is_none() {
+                self.answer_caller(out, name, token);
+            }
+        }
+        Some(record)
     }
 
     /// Removes a run that has ended. `is_known` says whether the registrar already knows about the end. If not, this
@@ -340,6 +384,7 @@ impl LocalRuns {
             }
             Phase::Frozen(Some(ticket)) => out.reply(ticket, Answer::Done),
             Phase::Attaching { ticket, .. } => out.reply(ticket, Answer::Lost(None)),
+            Phase::Starting => self.answer_caller(out, name, token),
             _ => {}
         }
         self.call_registrar(nodes, out, &key(name, token));
@@ -352,7 +397,7 @@ mod tests {
 
     impl LocalRuns {
         pub(crate) fn is_empty(&self) -> bool {
-            self.runs.iter().next().is_none()
+            self.runs.iter().next().is_none() && self.callers.is_empty()
         }
 
         pub(crate) fn pending_calls(&self) -> usize {

@@ -396,7 +396,7 @@ impl Directory {
 
     /// Cancels the pending work in the slots that this node no longer owns.
     pub(super) fn close_slots(&mut self) {
-        self.parked.extend(self.tasks.close(&self.nodes, &mut self.out));
+        self.parked.extend(self.tasks.close(&self.nodes, &mut self.runs, &mut self.out));
         self.replication.close(&self.nodes, &mut self.out);
         self.moves.close(&self.nodes);
         self.watchers.all_changed();

@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use super::{
-    Answer, Call, EndReason, Mode, NO_HOST, Name, Nodes, Outbox, PendingCall, ProcessId, Run, Slot, Ticket, Time,
+    Answer, Call, EndReason, LocalRuns, Mode, NO_HOST, Name, Nodes, Outbox, PendingCall, ProcessId, Run, Slot, Ticket,
+    Time,
 };
 
 /// The maximum number of requests that wait for one name. The limit is needed because requests stay queued even after
@@ -149,7 +150,7 @@ impl Tasks {
 
     /// Cancels the tasks for the names that this node no longer owns. Returns the requests that were waiting for these
     /// tasks.
-    pub(super) fn close(&mut self, nodes: &Nodes, out: &mut Outbox) -> Vec<Request> {
+    pub(super) fn close(&mut self, nodes: &Nodes, runs: &mut LocalRuns, out: &mut Outbox) -> Vec<Request> {
         let is_open = |name: &Name| nodes.is_open(Slot::of(name));
         self.ending.retain(|(name, _), _| is_open(name));
         self.failing.retain(|name, _| is_open(name));
@@ -157,11 +158,9 @@ impl Tasks {
         // Sort by name, so that the result does not depend on the hash map's random order.
         closed.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
         let mut waiting = Vec::new();
-        for (_, busy) in closed {
+        for (name, busy) in closed {
             match busy.task {
-                Task::Starting { token, ticket: Some(ticket), .. } => {
-                    out.reply(ticket, Answer::Lost(Some(Run { token, host: nodes.here })));
-                }
+                Task::Starting { token, ticket: Some(ticket), .. } => runs.keep_caller(out, &name, token, ticket),
                 Task::Ending {
                     then: OnEnd::Reply(ticket, _) | OnEnd::Request((ticket, ..)) | OnEnd::Replace((ticket, ..)),
                     ..

@@ -105,3 +105,30 @@ fn an_overflow_of_the_token_counter_delays_requests_only_until_the_list_is_read(
     nodes.pass(Duration::from_secs(1));
     assert!(matches!(nodes.register("a", b""), Answer::Registered(_)));
 }
+
+#[test]
+fn a_registration_gets_the_outcome_of_its_start_although_its_registrar_changes() {
+    for (mode, fails) in [Mode::Consistent, Mode::Available].into_iter().flat_map(|it| [(it, true), (it, false)]) {
+        let mut nodes = Cluster::of(mode, 3);
+        let (second, settled) = (nodes.registrar("a"), Duration::from_secs(10));
+        nodes.list(&Vec::from_iter((0..3).filter(|node| *node != second)));
+        nodes.pass(settled);
+        let first = nodes.registrar("a");
+        nodes.holds = true;
+        let name = Name::from("a");
+        let ticket = nodes.begin(first, Call::Register { name: name.clone(), args: [].into() });
+        nodes.list(&[0, 1, 2]);
+        nodes.pass(settled);
+        assert_eq!(nodes.answers.get(&ticket), None, "the worker is still starting");
+
+        let run = nodes.find("a").expect("the new registrar reserves the name");
+        if fails {
+            nodes.running.clear();
+            nodes.held = vec![(first, Event::Started { name, token: run.token, result: Err("no".into()) })];
+        }
+        nodes.release();
+        let expected =
+            if fails { (Answer::StartFailed("no".into()), None) } else { (Answer::Lost(Some(run)), Some(run)) };
+        assert_eq!((nodes.answers.remove(&ticket).unwrap(), nodes.find("a")), expected, "{mode:?}");
+    }
+}
