@@ -46,6 +46,10 @@ messages! {
     }
 }
 
+/// After this time, all nodes that have opened a consistent registry run its workers and store its names. Before that,
+/// the first of them may get all names, without copies.
+const ALL_SERVE_AFTER: Duration = Duration::from_secs(6);
+
 /// A size in bytes that exceeds the limit for messages between nodes.
 const TOO_LONG: usize = 9 << 20;
 

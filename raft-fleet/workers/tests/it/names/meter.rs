@@ -116,6 +116,7 @@ impl World {
             let meters = within("meters", meters).await.unwrap();
             started.push(MeterNode { fleet, meters });
         }
+        sleep(ALL_SERVE_AFTER).await;
         started
     }
 

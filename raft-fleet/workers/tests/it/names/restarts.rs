@@ -52,6 +52,7 @@ async fn workers_are_in_their_groups_again_when_their_node_has_died() {
         let scouts: Registry<Scout> = within("scouts", workers.registry(&fleet, "scouts")).await.unwrap();
         nodes.push((fleet, workers, scouts));
     }
+    sleep(ALL_SERVE_AFTER).await;
     for number in 0..SCOUTS {
         within("registered", nodes[0].2.register(&format!("s{number}"), &())).await.unwrap();
     }
