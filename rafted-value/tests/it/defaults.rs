@@ -87,7 +87,7 @@ async fn a_failed_command_changes_nothing_and_a_hook_gets_its_data() {
     let (site, (sender, mut payments)) = (Site::memory(), mpsc::unbounded_channel());
     let endpoint = site.endpoint("n1").await;
     let builder = Replica::<Bank>::builder("g").member("n1", endpoint.local_address()).hook(Payments(sender));
-    let bank = builder.start(&Store::memory("n1"), &endpoint).await.unwrap();
+    let bank = builder.start(&Store::memory_simulated("n1"), &endpoint).await.unwrap();
     for (order, text) in [(Order::Panic, "half of a transfer"), (Order::AdvanceTime, "`RUNS_ON_LEADER`")] {
         let error = bank.command(order).await.unwrap_err();
         assert!(matches!(&error, CommandError::Failed(why) if why.contains(text)), "{error}");
@@ -162,7 +162,7 @@ async fn a_size_behind_an_alias_is_refused_at_the_start() {
     }
     let endpoint = Site::memory().endpoint("n1").await;
     let builder = Replica::<Counter>::builder("g").member("n1", endpoint.local_address());
-    let refusal = builder.start(&Store::memory("n1"), &endpoint).await.unwrap_err().to_string();
+    let refusal = builder.start(&Store::memory_simulated("n1"), &endpoint).await.unwrap_err().to_string();
     assert!(refusal.contains("`Counter` has a `usize`") && refusal.contains("instead of an alias"), "{refusal}");
 }
 

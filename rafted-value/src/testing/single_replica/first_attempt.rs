@@ -85,7 +85,7 @@ async fn a_command_whose_first_answer_is_lost_runs_once() {
 
 #[tokio::test(start_paused = true)]
 async fn a_long_poll_does_not_spend_its_time_on_silent_nodes() {
-    let (store, wait) = (Store::memory("n1"), Duration::from_secs(5));
+    let (store, wait) = (Store::memory_simulated("n1"), Duration::from_secs(5));
     let replica = start(&store, "g").await;
     let leader = Arc::new(Leader { replica: replica.clone(), lost: 2, is_silent: true, calls: AtomicU32::new(0) });
     let query = crate::encode_query::<Bag>(&()).unwrap();
