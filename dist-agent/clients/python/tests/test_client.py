@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 import os
 import re
 import threading
@@ -237,3 +238,9 @@ def test_the_constructor_refuses_invalid_settings() -> None:
     for timeout in (0, -1, 3601, float("nan")):
         with pytest.raises(ValueError, match="seconds"):
             Client("http://n1:8101", timeout=timeout)
+
+
+def test_each_public_name_can_be_imported() -> None:
+    for package in map(importlib.import_module, ("dist_agent", "dist_agent.app")):
+        assert all(getattr(package, name) and name in dir(package) for name in package.__all__)
+        assert not hasattr(package, "AsyncSender")

@@ -20,9 +20,6 @@ from ._cluster import MAX_BODY_BYTES, Cluster, Sending
 from ._core import Answer, Call, Kind, Lost, Problem, Send, Step
 from ._errors import DistAgentError, NotHappened, UnknownOutcome
 
-MAX_COMMANDS = 1000
-"""The maximum number of commands in one request."""
-
 KEY_BYTES = 640
 """The bytes that a request reserves for one command's idempotency key and the key's settings."""
 
@@ -164,7 +161,7 @@ def _split(commands: list[_Checked]) -> Iterator[list[_Checked]]:
     size = 0
     for command in commands:
         more = len(_fields(command.request)) + KEY_BYTES
-        if part and (len(part) == MAX_COMMANDS or size + more > MAX_BODY_BYTES):
+        if part and (len(part) == requests.MAX_COMMANDS or size + more > MAX_BODY_BYTES):
             yield part
             part, size = [], 0
         part.append(command)

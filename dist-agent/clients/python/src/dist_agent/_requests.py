@@ -34,6 +34,9 @@ _BYTES = {"Content-Type": "application/octet-stream"}
 MAX_KEY = 255
 """The maximum length of an idempotency key that the caller supplies, in characters."""
 
+MAX_COMMANDS = 1000
+"""The maximum number of commands in one request."""
+
 START = "0"
 """The position before an agent's first message. Pass it to `listen` to begin at the oldest message that is kept."""
 

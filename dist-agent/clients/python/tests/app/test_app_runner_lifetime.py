@@ -6,13 +6,16 @@ import signal
 from apps import is_running, run_app, wait_for
 
 PROGRAM = """
-import os, threading
+import os, sys, threading
 from pathlib import Path
 from dist_agent.app import Agent, serve
 
 class Probe(Agent, name="probe"):
     def pid(self) -> int:
         return os.getpid()
+
+    def modules(self) -> list[str]:
+        return list(sys.modules)
 
     def hang(self) -> None:
         Path("hanging").touch()
@@ -27,6 +30,8 @@ def test_runners_survive_sigterm_and_even_a_stuck_one_ends_with_a_killed_node() 
         node, agent = cluster.nodes[0], cluster.agent("probe", "a")
         runners, used = node.runner_pids(), agent.command("pid")
         assert used in runners
+        # The HTTP libraries would take a third of its start.
+        assert not {"anyio", "httpcore2", "httpx2"} & set(agent.command("modules"))
         # A service manager also signals the shell that has started the runner.
         for pid in runners:
             assert os.getpgid(pid) != os.getpgid(0)

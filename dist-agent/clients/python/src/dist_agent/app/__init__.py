@@ -24,6 +24,8 @@ else:
             f"dist_agent.app needs pydantic 2.12 or later, not {_pydantic.VERSION}: run `pip install 'dist-agent[app]'`"
         )
 
+from typing import TYPE_CHECKING
+
 from ._agent import Agent
 from ._collections import List, Map
 from ._context import Context, Sent, Timer
@@ -31,9 +33,24 @@ from ._marks import Changed, Removed, Since, Was
 from ._methods import constructor, index, internal, query
 from ._runner import serve
 from ._tasks import Task
-from ._testing import TakenTask, TestAgents
 from ._values import AgentId, Caller, Failure, Refusal
 from ._zoned import ZonedDatetime
+
+if TYPE_CHECKING:
+    from ._testing import TakenTask, TestAgents
+else:
+
+    def __getattr__(name: str) -> object:
+        """Imports the test kit at its first use, because it needs the client and its HTTP libraries."""
+        if name not in ("TakenTask", "TestAgents"):
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from . import _testing
+
+        return getattr(_testing, name)
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})
+
 
 __all__ = [
     "Agent",

@@ -16,7 +16,6 @@ from pydantic_core import to_json
 from ._agent import Agent
 from ._calls import PROTOCOL, App
 from ._fingerprints import of_program
-from ._task_runner import serve_tasks
 from ._transaction import Aborted
 from ._values import DefinitionError
 
@@ -63,6 +62,9 @@ def serve(*parts: type[Agent] | Callable[..., Awaitable[object]], retired: Itera
         except DefinitionError as error:
             _write(results, to_json({"protocol": PROTOCOL, "error": str(error)}) + b"\n")
             sys.exit(1)
+        if role == "tasks":
+            # Only tasks need the HTTP libraries. They come after the manifest, which hashes the imported modules.
+            from ._task_runner import serve_tasks
         # A full collection would otherwise pause a call to visit all imported modules.
         gc.freeze()
         _write(results, manifest)

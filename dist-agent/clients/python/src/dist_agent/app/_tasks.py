@@ -7,16 +7,18 @@ import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import cached_property
-from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, ParamSpec, TypeVar
 
 from pydantic_core import to_json
 
-from .._async import AsyncClient
 from .._errors import DistAgentError
 from ._definition import definition_of
 from ._task_keys import TaskKeys, is_earlier_failure, leaves_key_unused
 from ._typed import sort_sets
 from ._values import AgentId, Refusal
+
+if TYPE_CHECKING:
+    from .._async import AsyncClient
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -54,7 +56,7 @@ class Task:
     """The agent that has started the task."""
 
     def __init__(
-        self, task_id: str, agent: AgentId, request: Request, connect: Callable[[TaskKeys], AsyncClient]
+        self, task_id: str, agent: AgentId, request: Request, connect: Callable[[TaskKeys], "AsyncClient"]
     ) -> None:
         self._keys = TaskKeys(task_id)
         self.id, self.attempt, self.agent = task_id, secrets.token_hex(6), TaskAgent(agent, request, self._keys)
@@ -62,7 +64,7 @@ class Task:
         self._connect = connect
 
     @cached_property
-    def cluster(self) -> AsyncClient:
+    def cluster(self) -> "AsyncClient":
         """A client for the agents of the task's own tenant, `task.agent.id.quota`. It has the role `write`.
 
         It has commands, queries and searches, but no streams. A command that differs between attempts, for example in

@@ -15,11 +15,10 @@ from pydantic import BaseModel, TypeAdapter
 from pydantic_core import from_json, to_json
 
 from .. import _requests as requests
-from .._batch import MAX_COMMANDS
 from .._core import Answer, Kind, Problem
 from .._errors import DistAgentError, NotFound, NotHappened, Refused, ReplyLost, UnknownOutcome
 from .._find import ALL, Found, FoundPage, Group, Module, Search, Totals, plain_mean
-from .._requests import Request
+from .._requests import MAX_COMMANDS, Request
 from ._definition import Definition, definition_of
 from ._fields import as_operand, as_stored, kind_of, shape_at
 from ._losses import strictness
