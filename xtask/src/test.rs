@@ -276,8 +276,11 @@ mod tests {
     fn the_first_tier_is_a_part_of_the_full_one_and_named_crates_are_only_tested() {
         let (first, full) = (steps(&[]), steps(&["--full"]));
         assert!(first.iter().all(|step| full.contains(step)));
-        assert!(first.len() < full.len() && full.len() == ALL.into_iter().flatten().count());
-        assert_eq!(steps(&["--all"]), full);
+        assert!(first.len() < full.len());
+        let mut all = steps(&["--all"]);
+        assert_eq!(all.len(), ALL.into_iter().flatten().count());
+        all.retain(|step| !full.contains(step));
+        assert_eq!(all, ["the node without OpenTelemetry"]);
         assert_eq!(steps(&["-p", "quota", "-p", "xtask"]), ["quick tests"]);
         assert_eq!(steps(&["--full", "--skip-quick"]).len(), full.len() - 1);
     }

@@ -11,7 +11,7 @@ pub(super) enum Tier {
     First,
     /// The steps for CI.
     Full,
-    /// The same steps, with the heavy tests. This tier runs before a release.
+    /// Adds the heavy tests, and the lints of one more feature set. This tier runs before a release.
     All,
 }
 
@@ -125,9 +125,10 @@ pub(super) const COMPILER_STEPS: &[Step] = &[
         needs: CLIPPY,
         work: Work::Check { arguments: &["-p", "dist-agent"] },
     },
+    // CI compiles these features for the benchmarks, and `.ci/rustc` makes the compiler's warnings errors there.
     Step {
         name: "the node without OpenTelemetry",
-        tier: Tier::Full,
+        tier: Tier::All,
         needs: CLIPPY,
         work: Work::Check { arguments: &["-p", "dist-agent", "--features", "node"] },
     },
