@@ -57,7 +57,7 @@ void describe("the page", () => {
   });
 
   async function open(place = "", address = proxy?.page ?? ""): Promise<Page> {
-    const context = await browser?.newContext({ ignoreHTTPSErrors: true, viewport: { width: 1280, height: 900 } });
+    const context = await browser?.newContext({ ignoreHTTPSErrors: true, permissions: ["clipboard-write"], viewport: { width: 1280, height: 900 } });
     assert.ok(context);
     context.setDefaultTimeout(PATIENCE);
     const page = await context.newPage();
