@@ -1,7 +1,7 @@
 //! `cargo xtask test`: runs all checks that must pass, step by step.
 //!
 //! There are three tiers. The first tier has the checks to run before each commit. The full tier (`--full`), which CI
-//! runs, adds the slower checks. The last tier (`--all`) adds the heavy tests, for which CI has no time.
+//! runs, adds the slower checks. The last tier (`--all`) adds the checks for which CI has no time.
 //!
 //! The output ends with the last lines of each failed step, and then with `N passed, N failed`, which counts the steps.
 
@@ -26,11 +26,11 @@ use crate::{cluster, dist, tidy, workspace};
 
 #[derive(Args)]
 pub struct Options {
-    /// Also run the slow checks: long tests, other feature sets, docs, lints of the benchmarks, the rules for
+    /// Also run the slow checks: long tests, lints of the library alone and of the benchmarks, the rules for
     /// dependencies, the Python and TypeScript clients, and tests that kill nodes of a real cluster
     #[arg(long)]
     full: bool,
-    /// Like --full, but also run the heavy tests, which take several more minutes
+    /// Like --full, but also run the heavy tests, and check the docs and more feature sets
     #[arg(long)]
     all: bool,
     /// If a tool such as rustfmt, clippy or Node.js is missing, fail instead of skipping the steps that need it
@@ -280,7 +280,7 @@ mod tests {
         let mut all = steps(&["--all"]);
         assert_eq!(all.len(), ALL.into_iter().flatten().count());
         all.retain(|step| !full.contains(step));
-        assert_eq!(all, ["the node without OpenTelemetry"]);
+        assert_eq!(all, ["docs", "the node without OpenTelemetry", "the independent crates without default features"]);
         assert_eq!(steps(&["-p", "quota", "-p", "xtask"]), ["quick tests"]);
         assert_eq!(steps(&["--full", "--skip-quick"]).len(), full.len() - 1);
     }

@@ -1,5 +1,5 @@
 //! The steps of `cargo xtask test`, in the order in which they run. A step's *tier* says whether it always runs, or
-//! only with `--full`.
+//! only with `--full` or `--all`.
 
 use super::Tool;
 use crate::cluster::EXIT_LOSS;
@@ -11,7 +11,7 @@ pub(super) enum Tier {
     First,
     /// The steps for CI.
     Full,
-    /// Adds the heavy tests, and the lints of one more feature set. This tier runs before a release.
+    /// Adds the heavy tests, the docs, and the lints of more feature sets. This tier runs before a release.
     All,
 }
 
@@ -111,7 +111,7 @@ pub(super) const STEPS: &[Step] = &[
 pub(super) const COMPILER_STEPS: &[Step] = &[
     Step {
         name: "docs",
-        tier: Tier::Full,
+        tier: Tier::All,
         needs: None,
         work: Work::Cargo {
             arguments: &["doc", "--workspace", "--no-deps", "--features", "dist-agent/otel,dist-agent/workers"],
@@ -135,7 +135,7 @@ pub(super) const COMPILER_STEPS: &[Step] = &[
     // Without default features, these crates do not depend on each other, so one step can check them all.
     Step {
         name: "the independent crates without default features",
-        tier: Tier::Full,
+        tier: Tier::All,
         needs: CLIPPY,
         work: Work::Check {
             arguments: &[
