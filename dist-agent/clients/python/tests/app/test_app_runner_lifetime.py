@@ -30,7 +30,7 @@ def test_runners_survive_sigterm_and_even_a_stuck_one_ends_with_a_killed_node() 
         node, agent = cluster.nodes[0], cluster.agent("probe", "a")
         runners, used = node.runner_pids(), agent.command("pid")
         assert used in runners
-        # The HTTP libraries would take a third of its start.
+        # The HTTP libraries would take a quarter of a runner's start.
         assert not {"anyio", "httpcore2", "httpx2"} & set(agent.command("modules"))
         # A service manager also signals the shell that has started the runner.
         for pid in runners:
