@@ -13,7 +13,7 @@ import { test, type TestContext } from "node:test";
 import axe from "axe-core";
 import { chromium, type Page } from "playwright-core";
 
-import { Balancer, Nodes } from "./nodes.js";
+import { Balancer, Nodes, visit } from "./nodes.js";
 
 /** The timeout in ms for each step in the browser. It is long enough that only a step that hangs reaches it. */
 const PATIENCE = 60_000;
@@ -122,9 +122,9 @@ test("three chat pages show every line once and in order, although a node is kil
   // The node's own page shows the messages of a room, but not its hidden state.
   // It loads only the states on the screen, so leave room for the cluster's problems above them.
   await other.page.setViewportSize({ width: 1_280, height: 3_000 });
-  await other.page.goto(`${other.balancer.address}/#/agents/default/room`);
+  await visit(other.page, `${other.balancer.address}/#/agents/default/room`);
   await other.page.locator(".preview", { hasText: "does not show its state" }).first().waitFor();
-  await other.page.goto(`${other.balancer.address}/#/agents/default/room/lobby`);
+  await visit(other.page, `${other.balancer.address}/#/agents/default/room/lobby`);
   await other.page.locator(".messages li", { hasText: "bye" }).waitFor();
   if (load) assert.equal((await load.ended)[0], 0, "the exit code of CHAT_LOAD");
 });

@@ -6,6 +6,7 @@ import { createServer, request, type Server } from "node:http";
 import type { AddressInfo } from "node:net";
 import { createInterface, type Interface } from "node:readline";
 import { fileURLToPath } from "node:url";
+import type { Page } from "playwright-core";
 
 export interface Known {
   readonly nodes: readonly string[];
@@ -140,4 +141,13 @@ export class Balancer {
     this.#server.close();
     this.#server.closeAllConnections();
   }
+}
+
+/**
+ * Goes to a URL, and waits until the page has drawn it. If only the fragment changes, `goto` returns while the previous
+ * view is still shown, because the page draws with the first frame after the event `hashchange`.
+ */
+export async function visit(page: Page, url: string): Promise<void> {
+  await page.goto(url);
+  await page.evaluate("new Promise((drawn) => requestAnimationFrame(() => requestAnimationFrame(drawn)))");
 }

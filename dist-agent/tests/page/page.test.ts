@@ -7,7 +7,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import axe from "axe-core";
 import { chromium, type Browser, type Page } from "playwright-core";
 
-import { Nodes, Proxy } from "./nodes.js";
+import { Nodes, Proxy, visit } from "./nodes.js";
 
 const program = process.env["DIST_AGENT_PROGRAM"] ?? "";
 
@@ -98,7 +98,7 @@ void describe("the page", () => {
     await page.getByText("1 shard will be split into 4.").waitFor();
     await page.getByRole("button", { name: "Change it" }).click();
     await shards.nth(3).waitFor();
-    await page.goto(`${proxy?.page}#/events`);
+    await visit(page, `${proxy?.page}#/events`);
     await page.getByText("orders: ").first().waitFor();
     await page.context().close();
   });
@@ -186,7 +186,7 @@ void describe("the page", () => {
       ["timer", { after: { ticks: 1, note: text, sink: "refusing" } }, /^to .*refusing.*onerror/],
     ] as const) {
       await command(module, body);
-      await page.goto(`${proxy?.page}#/agents/acme/${module}/ann`);
+      await visit(page, `${proxy?.page}#/agents/acme/${module}/ann`);
       await entries.locator("dd > div", { hasText: shown }).first().waitFor();
       assert.equal(await page.locator("main img").count(), 0);
     }
@@ -273,7 +273,7 @@ void describe("the page", () => {
       const { indexes: [real] } = (await (await route.fetch()).json()) as { indexes: object[] };
       await route.fulfill({ json: { indexes: [{ ...real, ready: false, missing: 1234, unfinished_shards: 2 }] } });
     });
-    await page.goto(`${address}#/agents/acme`);
+    await visit(page, `${address}#/agents/acme`);
     await indexes.filter({ hasText: "building, 2 shards" }).getByText("1,234").waitFor();
     await page.unrouteAll({ behavior: "ignoreErrors" });
     await page.context().close();
@@ -345,7 +345,7 @@ void describe("the page", () => {
     await page.getByLabel("Maximum agents").fill("9007199254740993");
     await page.getByRole("button", { name: "Change it" }).dblclick();
     await row.getByText("9,007,199,254,740,993").waitFor();
-    await page.goto(`${proxy?.page}#/keyspaces/orders`);
+    await visit(page, `${proxy?.page}#/keyspaces/orders`);
     await page.getByRole("button", { name: "Change", exact: true }).click();
     await page.getByLabel("max_bytes_per_shard").fill("9007199254740993");
     await page.getByRole("button", { name: "Change it" }).click();
@@ -366,7 +366,7 @@ void describe("the page", () => {
       ["**/wide/history?*", `{"earliest":"2026-01-05T14:30:00Z","changes":[${change},"before":${old},"after":${now}}]}`],
       ["**/query_all/**", `{"agents":[{"key":"wide","answer":${now}}]}`],
     ] as const) await page.route(url, (route) => route.fulfill({ body }));
-    await page.goto(`${proxy?.page}#/agents/acme/register/wide`);
+    await visit(page, `${proxy?.page}#/agents/acme/register/wide`);
     await page.getByLabel("The command").fill(`{"set": ${now}}`);
     const [request] = await Promise.all([page.waitForRequest("**/command"), page.getByRole("button", { name: "Send" }).click()]);
     assert.equal(request.postData(), `{"set": ${now}}`);
@@ -375,7 +375,7 @@ void describe("the page", () => {
     await page.locator("ins").first().waitFor();
     assert.deepEqual(await page.locator("del, ins").allInnerTexts(),
       ["25000000000000000001", "25000000000000000002", "0.12345678901234567890", "0.12345678901234567891"]);
-    await page.goto(`${proxy?.page}#/agents/acme/register`);
+    await visit(page, `${proxy?.page}#/agents/acme/register`);
     await page.getByRole("button", { name: "Ask" }).click();
     const numbers = page.getByRole("region", { name: "Answers" }).locator("td.number");
     await numbers.first().waitFor();
@@ -400,7 +400,7 @@ void describe("the page", () => {
       const agents = Array.from({ length: 1000 }, (_, index) => ({ module: "counter", key: `c-${first + index}` }));
       await route.fulfill({ json: { agents, ...(first < 4000 && { next: `${first + 1000}` }) } });
     });
-    await page.goto(`${proxy?.page}#/agents/acme`);
+    await visit(page, `${proxy?.page}#/agents/acme`);
     const rows = page.getByRole("region", { name: "Agents" }).locator("tbody tr");
     await page.getByText("5,000 of 5,000").waitFor();
     assert.equal(await rows.count(), 100);
@@ -425,7 +425,7 @@ void describe("the page", () => {
       urls.add(answer.url());
       sizes.push(Number(answer.headers()["content-length"]));
     });
-    await page.goto(`${proxy?.page}#/agents/acme/log`);
+    await visit(page, `${proxy?.page}#/agents/acme/log`);
     await page.getByRole("button", { name: "key" }).click();
     const preview = (hasText: string): Promise<void> => page.locator(".preview", { hasText }).waitFor();
     await preview(HTML);
@@ -533,7 +533,7 @@ void describe("the page", () => {
   test("the form of a built-in module begins with a command and a query that work", async () => {
     const page = await open();
     for (const module of ["timer", "schedule", "lease", "list", "log", "topic"]) {
-      await page.goto(`${proxy?.page}#/agents/acme/${module}/first`);
+      await visit(page, `${proxy?.page}#/agents/acme/${module}/first`);
       await page.getByRole("heading", { name: `acme/${module}/first` }).waitFor();
       for (const kind of ["command", "query"]) {
         await page.getByRole("radio", { name: kind }).check();
@@ -558,13 +558,13 @@ void describe("the page", () => {
         await page.getByText(`, ${role}`).waitFor();
         await page.getByRole("link", { name: "n1" }).first().waitFor();
         assert.equal(await changes(page).count(), role === "admin" ? 1 : 0);
-        await page.goto(`${address}/#/agents`);
+        await visit(page, `${address}/#/agents`);
         await page.getByRole("link", { name: "acme" }).first().waitFor();
         assert.equal((await changes(page).count()) > 0, role === "admin");
-        await page.goto(`${address}/#/agents/acme/counter/c1`);
+        await visit(page, `${address}/#/agents/acme/counter/c1`);
         await page.getByText(role === "admin" ? "ctl history keep counter 30d" : "role read. Log in").waitFor();
         await page.getByText(role === "admin" ? "None in the last hour" : "Failures may quote").waitFor();
-        await page.goto(`${address}/#/agents/acme/topic/news`);
+        await visit(page, `${address}/#/agents/acme/topic/news`);
         await page.getByText("Live", { exact: true }).waitFor();
       }
       await page.context().close();
@@ -655,11 +655,11 @@ void describe("the page", () => {
     const killed = nodes?.tell("kill 3");
     await problem.waitFor({ timeout: 5000 });
     await killed;
-    await page.goto(`${proxy?.page}#/nodes`);
+    await visit(page, `${proxy?.page}#/nodes`);
     await page.getByText("n3 does not answer, and").waitFor();
     await page.locator("tr", { hasText: "unreachable" }).waitFor();
     assert.equal(await page.getByText(/ctl remove|^Remove$/).count(), 0);
-    await page.goto(`${proxy?.page}#/nodes/n3`);
+    await visit(page, `${proxy?.page}#/nodes/n3`);
     await page.getByRole("button", { name: "Remove", exact: true }).click();
     await page.getByText("Start it again, unless its disk is lost").waitFor();
     await page.getByText("keep a majority without it").waitFor();

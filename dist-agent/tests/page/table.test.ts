@@ -6,7 +6,7 @@ import { after, before, describe, test, type TestContext } from "node:test";
 import axe from "axe-core";
 import { chromium, type Browser, type Locator, type Page, type Route } from "playwright-core";
 
-import { Nodes } from "./nodes.js";
+import { Nodes, visit } from "./nodes.js";
 
 /** The timeout in ms for each step. It is long enough that only a step that hangs reaches it. */
 const PATIENCE = 30_000;
@@ -92,7 +92,7 @@ void describe("the table of agents", () => {
       if (/policy|trusted/i.test(message.text())) complaints.push(message.text());
     });
     await prepare?.(page);
-    await page.goto(`${nodes?.known.nodes[0]}/#/browse${place}`);
+    await visit(page, `${nodes?.known.nodes[0]}/#/browse${place}`);
     return page;
   }
 
@@ -260,7 +260,7 @@ void describe("the table of agents", () => {
     await sees(page, /^1 row$/);
     // Without a description, a text that looks like a time is still a text.
     await page.route("**/v1/openapi.json", (route) => route.fulfill({ json: {} }));
-    await page.goto(`${nodes?.known.nodes[0]}/#/browse/default/ticket?columns=address`);
+    await visit(page, `${nodes?.known.nodes[0]}/#/browse/default/ticket?columns=address`);
     await page.reload();
     assert.equal(await rows(page).locator("td").innerText(), `city: ${city}`);
   });
@@ -316,14 +316,14 @@ void describe("the table of agents", () => {
   test("only the form of a missing agent begins with the constructor", async (t) => {
     const page = await open(t, "");
     for (const [key, method] of [["c0", "crash"], ["missing", "create"]] as const) {
-      await page.goto(`${nodes?.known.nodes[0]}/#/agents/acme/note/${key}`);
+      await visit(page, `${nodes?.known.nodes[0]}/#/agents/acme/note/${key}`);
       await page.getByRole("button", { name: method, pressed: true }).waitFor();
     }
   });
 
   test("a hidden state, an unknown field and an unfinished index are explained", async (t) => {
     const page = await open(t, "/acme/note");
-    const go = (place: string): Promise<unknown> => page.goto(`${nodes?.known.nodes[0]}/#/browse/acme/${place}`);
+    const go = (place: string): Promise<unknown> => visit(page, `${nodes?.known.nodes[0]}/#/browse/acme/${place}`);
     await page.getByText("This type hides its state").waitFor();
     await beginsWith(page, "c0");
     assert.deepEqual(await heads(page), ["key"]);
