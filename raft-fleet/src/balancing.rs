@@ -18,7 +18,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use rafted_value::{CommandError, spawn_blocking};
+use rafted_value::CommandError;
+use rafted_value::hosting::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::survey::{Pass, Survey};

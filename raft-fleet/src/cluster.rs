@@ -49,8 +49,10 @@ pub(crate) mod placement;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use rafted_value::encoded::EncodedValue;
+use rafted_value::hosting::StoredReplica;
 use rafted_value::rkyv::with::Skip;
-use rafted_value::{EncodedValue, Member, ReplicaId, StoredReplica, messages};
+use rafted_value::{Member, ReplicaId, messages};
 
 use crate::cluster::assignments::{Assign, Assignments};
 use crate::cluster::replica_report::Recovery;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use rafted_value::ExportedValue;
+use rafted_value::encoded::ExportedValue;
 
 use crate::messages::{AskImport, ImportAnswer, ImportStep};
 

@@ -9,7 +9,8 @@ use std::time::Duration;
 use batched_comm::{Address, CallError, Endpoint, Message, NodeName, PeerState, Request};
 use parking_lot::Mutex;
 use rafted_value::error::QueryError;
-use rafted_value::{DirectoryStart, ReplicaId, Store};
+use rafted_value::hosting::DirectoryStart;
+use rafted_value::{ReplicaId, Store};
 use tokio::sync::{broadcast, watch};
 use tokio::time::Instant;
 

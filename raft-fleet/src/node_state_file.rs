@@ -126,7 +126,7 @@ impl NodeStateFile {
         change: impl FnOnce(&mut StoredNodeState) -> Result<T, NodeFailure> + Send + 'static,
     ) -> Result<T, NodeFailure> {
         let state_file = self.clone();
-        let changed = rafted_value::spawn_blocking(move || {
+        let changed = rafted_value::hosting::spawn_blocking(move || {
             let _writing = state_file.writing.lock();
             let before = state_file.current.borrow().clone();
             let mut after = StoredNodeState::clone(&before);

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rafted_value::{LogTime, ScrubDelay, Scrubber, UntypedReplica};
+use rafted_value::LogTime;
+use rafted_value::hosting::{ScrubDelay, Scrubber, UntypedReplica};
 use tokio::time::Instant;
 
 use crate::cluster::CLUSTER_GROUP;

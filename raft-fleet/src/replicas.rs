@@ -14,11 +14,10 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use rafted_value::error::{InitializeError, StartError};
+use rafted_value::hosting::{ReplicaSpec, StoredReplica, UntypedReplica, ValueFactory};
 use rafted_value::recovery::RecoveryPlan as LogRecoveryPlan;
-use rafted_value::{
-    ClusterTag, GroupConfig, LogTime, Member, ReplicaId, ReplicaSpec, Role, Store, StoredReplica, Transport,
-    UntypedReplica, ValueFactory, messages,
-};
+use rafted_value::routing::{ClusterTag, Transport};
+use rafted_value::{GroupConfig, LogTime, Member, ReplicaId, Role, Store, messages};
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -600,7 +599,7 @@ mod tests {
 
     use bytes::Bytes;
     use futures_util::future::join_all;
-    use rafted_value::{Body, BoxFuture, TransportError};
+    use rafted_value::routing::{Body, BoxFuture, TransportError};
 
     use super::*;
     use crate::cluster::Cluster;

@@ -11,7 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use rafted_value::{ReplicaId, StoredReplica};
+use rafted_value::ReplicaId;
+use rafted_value::hosting::StoredReplica;
 use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep};
 

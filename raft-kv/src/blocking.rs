@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rafted_value::spawn_blocking;
+use rafted_value::hosting::spawn_blocking;
 use tokio::task::JoinError;
 use tokio::time::Instant;
 

@@ -150,18 +150,16 @@ impl GroupClient {
 
     /// Whether this process knows the group. Returns `false` if the group was removed, or if this process has not
     /// learned of it yet.
-    #[doc(hidden)]
     pub fn knows(&self, group: &str) -> bool {
         self.route.identity(group).is_some()
     }
 
     /// Returns the group's last known leader, unless it is this node. Sends no request.
-    #[doc(hidden)]
     pub fn remote_leader(&self, group: &str) -> Option<String> {
         self.route.leader(group).filter(|leader| leader.as_str() != self.route.here())
     }
 
-    /// Sends an encoded command (see [`encode_command`](crate::encode_command)) to the leader, and returns its reply.
+    /// Sends an encoded command (see [`encode_command`](crate::encoded::encode_command)) to the leader, and returns its reply.
     ///
     /// A command with an id is retried as often as needed, and runs once. A command without an id is retried only if it
     /// has certainly not run. Once a node may have accepted such a command, the client waits for that node's reply
@@ -180,7 +178,6 @@ impl GroupClient {
 
     /// Like [`GroupClient::command`], but the return type is a boxed future. So a caller that needs a boxed future does
     /// not have to box it again.
-    #[doc(hidden)]
     pub fn boxed_command<'a>(
         &'a self,
         group: &'a str,
@@ -192,7 +189,6 @@ impl GroupClient {
 
     /// Like [`GroupClient::boxed_command`], but begins no further attempt after `search_time`. An attempt that has
     /// begun may wait for its reply until `timeout`.
-    #[doc(hidden)]
     pub fn command_with_search_time<'a>(
         &'a self,
         group: &'a str,
@@ -456,7 +452,7 @@ impl GroupClient {
 
     /// Sends an encoded query to any member, trying this node's replica first. The answer is stale by at most `max`: it
     /// reflects every command that was committed by the time `now - max`. See
-    /// [`UntypedReplica::read_with_staleness`](crate::UntypedReplica::read_with_staleness).
+    /// [`UntypedReplica::read_with_staleness`](crate::hosting::UntypedReplica::read_with_staleness).
     pub fn query_with_staleness<'a>(
         &'a self,
         group: &'a str,
@@ -575,7 +571,7 @@ fn outcome_of(answer: Answer) -> Outcome {
 
 /// Returns the time to add to the timeout of an attempt, for an encoded command of `bytes` bytes. The result is zero
 /// for a command below 1 MiB. It allows for two transfers: to the leader, and from there to the followers.
-pub fn command_transfer_time(bytes: usize) -> Duration {
+fn command_transfer_time(bytes: usize) -> Duration {
     2 * transfer_time(bytes)
 }
 

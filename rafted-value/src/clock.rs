@@ -59,7 +59,6 @@ pub trait Clock: Send + Sync + 'static {
         self.monotonic()
     }
     /// The wall time, but no later than the time that the other nodes have confirmed.
-    #[doc(hidden)]
     fn confirmed_wall(&self) -> LogTime {
         self.wall()
     }

@@ -182,7 +182,7 @@ pub enum UnknownOutcome {
     )]
     Expired {
         /// The group's time, if the group has reported it. A client can use this time to compensate for an error in its
-        /// own clock: see [`ClientSession::learn_from`](crate::ClientSession::learn_from).
+        /// own clock: see [`ClientSession::learn_from`](crate::requests::ClientSession::learn_from).
         log_time: Option<LogTime>,
     },
     /// The command ran, but its reply is no longer kept, or was too large to be kept or sent.
@@ -333,7 +333,6 @@ impl MembershipError {
 }
 
 /// Why the members of a group were not changed.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MembersError {
     /// Only the leader changes members.
@@ -385,7 +384,6 @@ pub enum DeleteError {
 }
 
 /// Why a group could not be initialized.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InitializeError {
     /// The replica already has a log.

@@ -48,6 +48,9 @@ mod formats;
 #[cfg(any(test, all(fuzzing, feature = "test-store")))]
 mod damage;
 
+pub use crate::backoff::Backoff;
+pub use crate::client::{deadline_after, deadline_in};
+pub use crate::clock::{Clock, SystemClock};
 pub use crate::config::{GroupConfig, GroupConfigBuilder};
 #[doc(no_inline)]
 pub use crate::error::{CommandError, PieceError, UpgradeError};
@@ -57,15 +60,19 @@ pub use crate::standalone::{Replica, ReplicaBuilder, value_client::ValueClient};
 pub use crate::status::{LogPosition, Member, Members, ReplicaId, Role, Status};
 pub use crate::storage::snapshot::SnapshotLimits;
 pub use crate::storage::store::{Store, StoreConfig, StoreConfigBuilder};
+pub use crate::storage::tables::TableStats;
 pub use crate::testing::determinism::assert_deterministic;
 pub use crate::testing::replays::assert_replays;
 pub use crate::value::decider::{Candidate, Decider, Decision, Late, MAX_DECIDED_BYTES, Round};
 pub use crate::value::hook::{AppliedCommand, LeaderHook, Leading};
 pub use crate::value::snapshot_pieces::{PieceReader, PieceWriter};
+pub use crate::value::table::{Table, Tidied};
 pub use crate::value::wire::Wire;
 #[doc(inline)]
-pub use crate::value::wire::{decode, encode_to_vec};
-pub use crate::value::{Context, LogTime, LongQuery, Value};
+pub use crate::value::wire::{WireError, decode, encode, encode_to_vec, encoded_size};
+pub use crate::value::{Context, LogTime, LongQuery, MalformedRecords, PendingPermit, SessionRecords, Value};
+#[cfg(any(test, feature = "test-store"))]
+pub use crate::{clock::TokioClock, disk::faulty::FaultyDisk};
 #[doc(inline)]
 pub use versioned_types::messages;
 #[doc(hidden)]
@@ -103,7 +110,7 @@ pub mod requests {
 /// 3. Pass the same plan to [`Store::recover`] on every surviving node, and start the nodes.
 pub mod recovery {
     pub use crate::membership::unsafe_recovery::{
-        PlanError, RecoveryPlan, RecoveryReport, SurvivorState, plan as plan_recovery,
+        PlanError, RECOVERY_TERM_STEP, RecoveryPlan, RecoveryReport, SurvivorState, plan as plan_recovery,
     };
     pub use crate::storage::store::{Recovered, RecoveryError};
 }
@@ -128,69 +135,96 @@ pub mod limits {
     pub use crate::standalone::{DEFAULT_MEMBERSHIP_TIMEOUT, DEFAULT_TIMEOUT};
 }
 
-// Used by `raft-fleet`, which runs many groups in one process, and by the crates above it.
-#[doc(hidden)]
-#[cfg(feature = "quic")]
-pub use crate::quic::{QuicTransport, serve};
-#[doc(hidden)]
-pub use crate::{
-    backoff::Backoff,
-    client::{GroupClient, Route, command_transfer_time, deadline_after, deadline_in},
-    clock::{Clock, SystemClock},
-    codec::Malformed,
-    exported::ExportedValue,
-    forms::{Forms, Gate},
-    membership::boot_history::{Start as DirectoryStart, Starts as DirectoryStarts},
-    membership::plan::is_close,
-    membership::unsafe_recovery::RECOVERY_TERM_STEP,
-    raft::state_machine::{add_processor_time, count_elapsed_time},
-    replica::proposal::ProposeError,
-    replica::read_index::ReadError,
-    replica::scrub::{ScrubDelay, Scrubber},
-    replica::{IdleState, ReplicaSpec, StatusChanges, UntypedReplica, answer_fingerprint, wrong_replica},
-    rpc::{ClusterTag, Envelope, peek},
-    runtime::threads::spawn_blocking,
-    sessions::client_session::ClientSession,
-    sessions::command_envelope::{CommandId, SessionId},
-    sessions::encoding::{
+/// Runs the replicas of many groups in one process, as `raft-fleet` does. They share one [`Store`].
+///
+/// 1. Reserve an id with [`Store::create_replica`], or find it in [`Store::replicas`] after a restart.
+/// 2. Call [`UntypedReplica::start`](hosting::UntypedReplica::start) with the id, the type of the value, and a
+///    [`Transport`](routing::Transport).
+/// 3. For a new group, call [`initialize`](hosting::UntypedReplica::initialize) on one of its replicas.
+/// 4. Pass each request from another node to its replica: see [`routing`].
+///
+/// You decide where replicas run, when members change, and when an idle group hibernates.
+pub mod hosting {
+    pub use crate::membership::boot_history::{Start as DirectoryStart, Starts as DirectoryStarts};
+    pub use crate::replica::proposal::ProposeError;
+    pub use crate::replica::read_index::ReadError;
+    pub use crate::replica::scrub::{ScrubDelay, Scrubber};
+    pub use crate::replica::{IdleState, ReplicaSpec, StatusChanges, UntypedReplica};
+    pub use crate::runtime::threads::spawn_blocking;
+    pub use crate::storage::store::{NodeIdentity, StoredReplica};
+    pub use crate::storage::wal::WalStats;
+    pub use crate::value::erased_value::ValueFactory;
+}
+
+/// Carries requests between the nodes that [host](hosting) groups.
+///
+/// A [`GroupClient`](routing::GroupClient) finds a group's leader with your [`Route`](routing::Route), and sends
+/// [encoded] requests over a [`Transport`](routing::Transport). On the receiving node, your
+/// [`Handler`](routing::Handler) reads the group's name with [`peek`](routing::peek). It passes the request to that
+/// group's replica, or answers with [`wrong_replica`](routing::wrong_replica).
+pub mod routing {
+    pub use crate::client::{GroupClient, Route};
+    #[cfg(feature = "quic")]
+    pub use crate::quic::{QuicTransport, serve};
+    pub use crate::replica::wrong_replica;
+    pub use crate::rpc::{ClusterTag, Envelope, peek};
+    pub use crate::transport::{Body, BoxFuture, Handler, Transport, TransportError};
+}
+
+/// Commands, queries and values as bytes, for the types in [`hosting`] and [`routing`], which serve values of any type.
+///
+/// [`send_readable`](encoded::send_readable) and [`send_query`](encoded::send_query) encode a request, and pass it to
+/// your function that sends it. A command runs only once if it has an id from a
+/// [`ClientSession`](requests::ClientSession).
+pub mod encoded {
+    pub use crate::codec::Malformed;
+    pub use crate::exported::ExportedValue;
+    pub use crate::replica::answer_fingerprint;
+    pub use crate::sessions::command_envelope::{CommandId, SessionId};
+    pub use crate::sessions::encoding::{
         decode_answer, decode_reply, encode_command, encode_command_as, encode_config_change, encode_query, reply_of,
         send_in_forms, send_query, send_readable,
-    },
-    storage::store::{NodeIdentity, StoredReplica},
-    storage::tables::TableStats,
-    storage::wal::WalStats,
-    transport::{Body, BoxFuture, Handler, Transport, TransportError},
+    };
+    pub use crate::value::encoded_value::EncodedValue;
+}
+
+/// Tests a value without a group.
+///
+/// [`DeciderHarness`](harness::DeciderHarness) runs a [`Decider`] as a leader would.
+/// [`ValueHarness`](harness::ValueHarness) runs commands with their session records, for values whose keys move
+/// between groups.
+pub mod harness {
+    pub use crate::testing::decider_harness::{DeciderHarness, HarnessCommand, HarnessRound, SlowCode};
+    pub use crate::testing::value_harness::{HarnessOutcome, ValueHarness};
+}
+
+// Removed as soon as all callers use the modules.
+#[doc(hidden)]
+pub use crate::{encoded::*, harness::*, hosting::*, requests::ClientSession, routing::*};
+
+// The built-in values of the crates above use these for their release gates, and for the types that they contain.
+#[doc(hidden)]
+pub use crate::{
+    forms::{Forms, Gate},
+    raft::state_machine::{add_processor_time, count_elapsed_time},
+    testing::replays::{assert_unchanged, recordings, replay_contexts},
     value::conversions::{CallerParts, PartsOf, mark_reply, unmark_reply},
     value::decider::LeaderResult,
     value::described::DescribedTypes,
     value::digest::{Digester, NotCompared},
-    value::encoded_value::EncodedValue,
-    value::erased_value::ValueFactory,
     value::parts::Parts,
-    value::table::{Table, Tidied},
-    value::wire::{WireError, encode, encoded_size},
-    value::{MalformedRecords, PendingPermit, SessionRecords},
+    value::size::LARGE_VALUE_ADVICE,
 };
+// The simulation of all layers plants bugs with these, and records commands.
 #[doc(hidden)]
 #[cfg(any(test, feature = "test-store"))]
 pub use crate::{
-    clock::TokioClock, disk::faulty::FaultyDisk, replica::claims::plant_stale_terms,
-    storage::snapshot::early_flush::plant_early_flush, value::recording::record_commands,
+    replica::claims::plant_stale_terms, storage::snapshot::early_flush::plant_early_flush,
+    value::recording::record_commands,
 };
-
-// Test harnesses for other crates, such as `raft-kv`. They are used to test implementations of `Decider`, and to test
-// `Value` types whose keys can move from one group to another.
-#[doc(hidden)]
-pub use crate::testing::decider_harness::{DeciderHarness, HarnessCommand, HarnessRound, SlowCode};
-#[doc(hidden)]
-pub use crate::testing::replays::{assert_unchanged, recordings, replay_contexts};
-#[doc(hidden)]
-pub use crate::testing::value_harness::{HarnessOutcome, ValueHarness};
 
 // Used by the code that the macro `messages!` generates.
 #[doc(hidden)]
 pub use crate::forms::VersionByForms;
-#[doc(hidden)]
-pub use crate::value::size::LARGE_VALUE_ADVICE;
 #[doc(hidden)]
 pub use rkyv;

@@ -322,8 +322,8 @@ impl UntypedReplica {
         .boxed()
     }
 
-    /// Whether the member `id` is close enough to this leader to become a voter or the leader. Unlike
-    /// [`is_close`](crate::is_close), this also limits the number of missing commands, because an entry may hold many.
+    /// Whether the member `id` is close enough to this leader to become a voter or the leader. This limits both
+    /// the missing entries and the missing commands, because an entry may hold many.
     pub fn is_caught_up(&self, status: &Status, id: ReplicaId) -> bool {
         plan::is_close_in_commands(status, id, self.inner.shared.commands_per_entry())
     }
@@ -333,7 +333,6 @@ impl UntypedReplica {
     ///
     /// If this leader has applied no entry of its term, it may have a backlog itself. The member must then confirm that
     /// it has applied the whole log, so that two slow replicas do not pass the leadership back and forth.
-    #[doc(hidden)]
     pub fn has_apply_backlog(&self, id: ReplicaId) -> impl Future<Output = bool> + Send {
         async move {
             let mut status = self.status();

@@ -191,7 +191,6 @@ impl<V: Value> Replica<V> {
     }
 
     /// Returns the underlying untyped replica, which has methods that `Replica` does not expose.
-    #[doc(hidden)]
     pub fn untyped(&self) -> &UntypedReplica {
         &self.inner.member.replica
     }

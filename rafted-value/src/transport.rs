@@ -22,7 +22,7 @@ pub(crate) fn transfer_time(bytes: usize) -> Duration {
 }
 
 /// Carries requests to replicas on other nodes. A request consists of opaque bytes. The receiving node passes the
-/// request to [`UntypedReplica::handle`](crate::UntypedReplica::handle), and sends back the answer.
+/// request to [`UntypedReplica::handle`](crate::hosting::UntypedReplica::handle), and sends back the answer.
 pub trait Transport: Send + Sync + 'static {
     /// Sends one request to the node with this name, and returns its answer.
     fn call(&self, node: &str, request: Bytes, timeout: Duration) -> BoxFuture<Result<Bytes, TransportError>>;

@@ -228,19 +228,16 @@ pub trait Value: Wire + Clone + Default {
     }
 
     /// Whether [`Value::stored_table`] returns a table.
-    #[doc(hidden)]
     const HAS_TABLE: bool = false;
 
     /// Returns the table that the replica stores for this value, in files if the node can. The replica takes the table
     /// out of its copy of the value before it calls [`Value::write_pieces`].
-    #[doc(hidden)]
     fn stored_table(&mut self) -> Option<&mut Table> {
         None
     }
 
     /// Moves about `bytes` of data from memory to the table, and does a little other housekeeping. Each replica calls
     /// this at other times, so the data that commands and queries see must stay the same.
-    #[doc(hidden)]
     fn tidy_table(&mut self, context: &Context<'_>, bytes: u64) -> Tidied {
         let _ = (context, bytes);
         Tidied::default()
@@ -248,7 +245,6 @@ pub trait Value: Wire + Clone + Default {
 
     /// Like [`Value::long_query`], for a query that is quick unless it waits, for instance for the disk. The function
     /// gets a thread of its own only while such functions are slow. Returns all other queries unchanged.
-    #[doc(hidden)]
     fn table_query(&self, context: &Context<'_>, query: Self::Query) -> Result<LongQuery<Self::Answer>, Self::Query> {
         let _ = context;
         Err(query)
@@ -256,7 +252,6 @@ pub trait Value: Wire + Clone + Default {
 
     /// Returns functions that read the rows which a command will need, from clones of the table. On a slow disk,
     /// a replica runs the functions of a whole batch concurrently, so that the commands find their rows in a cache.
-    #[doc(hidden)]
     fn prefetch(&self, context: &Context<'_>, command: Self::Command) -> Vec<Box<dyn FnOnce() + Send>> {
         let _ = (context, command);
         Vec::new()
@@ -267,7 +262,7 @@ pub trait Value: Wire + Clone + Default {
     /// duplicate of a refused command does not run. To retry a refused command, the client must raise the attempt
     /// number in the command's id ([`CommandId::with_attempt`]).
     ///
-    /// [`CommandId::with_attempt`]: crate::CommandId::with_attempt
+    /// [`CommandId::with_attempt`]: crate::encoded::CommandId::with_attempt
     fn ran(reply: &Self::Reply) -> bool {
         let _ = reply;
         true

@@ -19,7 +19,7 @@ use dist_agent_core::stored::message::AgentCell;
 use futures_util::FutureExt as _;
 use raft_fleet::Fleet;
 use raft_kv::{KeyedTypes, KeyedValue as _, Kv};
-use rafted_value::BoxFuture;
+use rafted_value::routing::BoxFuture;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 

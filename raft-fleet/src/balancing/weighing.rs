@@ -3,7 +3,8 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use rafted_value::{Role, Store, spawn_blocking, stable_hash};
+use rafted_value::hosting::spawn_blocking;
+use rafted_value::{Role, Store, stable_hash};
 use tokio::time::Instant;
 
 use crate::balancing_state::Weigher;

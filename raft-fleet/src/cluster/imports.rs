@@ -3,7 +3,7 @@
 //!
 //! Callers send no requests to a group that `is_importing`, so that a cancellation deletes no acknowledged command.
 
-use rafted_value::EncodedValue;
+use rafted_value::encoded::EncodedValue;
 
 use super::{Cluster, Refusal};
 

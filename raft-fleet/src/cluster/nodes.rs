@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use rafted_value::{DirectoryStart, DirectoryStarts};
+use rafted_value::hosting::{DirectoryStart, DirectoryStarts};
 
 use super::{Cluster, Drain, Forgotten, MAX_REMOVED_NODE_IDS, NodePhase, NodeRecord, Refusal, Registration};
 

@@ -4,9 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use rafted_value::recovery::RECOVERY_TERM_STEP;
 use rafted_value::recovery::SurvivorState;
 use rafted_value::recovery::{RecoveryPlan as LogRecoveryPlan, RecoveryReport};
-use rafted_value::{LogPosition, Member, Members, RECOVERY_TERM_STEP, ReplicaId, messages};
+use rafted_value::{LogPosition, Member, Members, ReplicaId, messages};
 
 messages! {
     /// A position in a group's log.

@@ -13,10 +13,9 @@ use batched_comm::test_net::TestNet;
 use batched_comm::{Endpoint, EndpointConfig, Identity, Mailbox, NodeName};
 use parking_lot::Mutex;
 use rafted_value::error::StoreError;
-use rafted_value::{
-    DirectoryStart, Forms, GroupClient, LeaderHook, QuicTransport, Store, StoreConfig, Transport, Value, ValueFactory,
-    serve,
-};
+use rafted_value::hosting::{DirectoryStart, ValueFactory};
+use rafted_value::routing::{GroupClient, QuicTransport, Transport, serve};
+use rafted_value::{Forms, LeaderHook, Store, StoreConfig, Value};
 use tokio::sync::broadcast;
 use tokio::task::JoinSet;
 

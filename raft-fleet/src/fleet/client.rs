@@ -23,7 +23,9 @@ use batched_comm::error::BindError;
 #[cfg(feature = "test-net")]
 use batched_comm::test_net::TestNet;
 use batched_comm::{Endpoint, EndpointConfig, Identity, NodeName};
-use rafted_value::{ClientSession, Clock, GroupClient, SystemClock, Value};
+use rafted_value::requests::ClientSession;
+use rafted_value::routing::GroupClient;
+use rafted_value::{Clock, SystemClock, Value};
 use tokio::task::JoinSet;
 
 use self::search::Search;

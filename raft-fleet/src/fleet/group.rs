@@ -6,13 +6,13 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rafted_value::encoded::{reply_of, send_query, send_readable};
 use rafted_value::error::ExportError;
 use rafted_value::error::{NotHappened, QueryError};
+use rafted_value::hosting::ProposeError;
 use rafted_value::requests::{IdempotencyKey, Watch};
-use rafted_value::{
-    CommandError, Context, GroupClient, LogTime, ProposeError, Role, Value, awaited, reply_of, send_query,
-    send_readable,
-};
+use rafted_value::routing::GroupClient;
+use rafted_value::{CommandError, Context, LogTime, Role, Value, awaited};
 use tokio::io::AsyncWrite;
 use tokio::sync::watch;
 use tokio::time::Instant;

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use rafted_value::Value;
 use rafted_value::blocks::Source;
+use rafted_value::encoded::ExportedValue;
 use rafted_value::error::UnknownOutcome;
-use rafted_value::{ExportedValue, Value};
 use tokio::io::AsyncRead;
 use tokio::time::Instant;
 

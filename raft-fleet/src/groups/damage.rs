@@ -20,7 +20,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rafted_value::{ReplicaId, StoredReplica};
+use rafted_value::ReplicaId;
+use rafted_value::hosting::StoredReplica;
 use tokio::time::Instant;
 
 use super::replica_gc;

@@ -13,7 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use rafted_value::{Backoff, ExportedValue, Member, ReplicaId};
+use rafted_value::encoded::ExportedValue;
+use rafted_value::{Backoff, Member, ReplicaId};
 use tokio::time::Instant;
 
 use crate::cluster::imports::ImportSource;

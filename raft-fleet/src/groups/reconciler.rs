@@ -18,7 +18,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use batched_comm::PeerEvent;
-use rafted_value::{ReplicaId, UntypedReplica};
+use rafted_value::ReplicaId;
+use rafted_value::hosting::UntypedReplica;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::task::{self, JoinError, JoinSet};
 use tokio::time::Instant;

@@ -24,7 +24,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rafted_value::{ReplicaId, StoredReplica};
+use rafted_value::ReplicaId;
+use rafted_value::hosting::StoredReplica;
 use tokio::time::Instant;
 
 use crate::cluster::replica_report::LogEnd;

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use rafted_value::{IdleState, ReplicaId};
+use rafted_value::ReplicaId;
+use rafted_value::hosting::IdleState;
 use tokio::time::Instant;
 
 use super::queue_election;

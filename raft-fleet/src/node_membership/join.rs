@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use batched_comm::ClusterId;
 use rafted_value::error::InitializeError;
-use rafted_value::{Backoff, ClusterTag, Member, ReplicaId};
+use rafted_value::routing::ClusterTag;
+use rafted_value::{Backoff, Member, ReplicaId};
 use tokio::time::Instant;
 
 use crate::bootstrap::{Bootstrap, BootstrapRole, BootstrapStatus, ClusterKey, Event};
@@ -105,7 +106,7 @@ async fn bind(node: &Node, cluster: ClusterKey) -> Result<(), NodeFailure> {
     let tag = ClusterTag { id, generation };
     if node.replicas.cluster() != Some(tag) {
         let store = node.store.clone();
-        let stored = rafted_value::spawn_blocking(move || store.set_cluster(tag)).await;
+        let stored = rafted_value::hosting::spawn_blocking(move || store.set_cluster(tag)).await;
         stored.map_err(NodeFailure::storage)?.map_err(NodeFailure::storage)?;
         node.endpoint.set_cluster(ClusterId { id, generation });
         node.replicas.set_cluster(tag);

@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
+use rafted_value::CommandError;
 use rafted_value::error::NotHappened;
-use rafted_value::{CommandError, StoredReplica};
+use rafted_value::hosting::StoredReplica;
 use tokio::time::Instant;
 
 use crate::cluster::{CLUSTER_GROUP, Cluster, Command, NodePhase, Refusal, Registration, Reply, min_replicas};

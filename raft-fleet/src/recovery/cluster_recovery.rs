@@ -32,7 +32,8 @@ use rafted_value::error::StoreError;
 use rafted_value::inspection::Inspection;
 use rafted_value::recovery::SurvivorState;
 use rafted_value::recovery::{PlanError, plan_recovery};
-use rafted_value::{ClusterTag, LogPosition, ReplicaId, Store, messages};
+use rafted_value::routing::ClusterTag;
+use rafted_value::{LogPosition, ReplicaId, Store, messages};
 
 use crate::bootstrap::{Bootstrap, ClusterKey};
 use crate::cluster::replica_report::{LogEnd, MemberRecord, Recovery, Report, Survivor};
@@ -270,7 +271,7 @@ impl StoppedNode {
         self.state_file.update(move |stored| stored.bootstrap = Bootstrap::Member { cluster: next }).await?;
         let store = self.store.clone();
         let failed = |reason: String| OfflineError::Failed { node: self.node.clone(), reason };
-        let stored = rafted_value::spawn_blocking(move || store.set_cluster(tag)).await;
+        let stored = rafted_value::hosting::spawn_blocking(move || store.set_cluster(tag)).await;
         stored.map_err(|error| failed(error.to_string()))??;
         Ok(recovered)
     }

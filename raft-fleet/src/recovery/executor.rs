@@ -23,8 +23,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use rafted_value::ReplicaId;
+use rafted_value::hosting::StoredReplica;
 use rafted_value::recovery::SurvivorState;
-use rafted_value::{ReplicaId, StoredReplica};
 
 use crate::cluster::replica_report::{LogEnd, Recovery};
 use crate::cluster::{Answer, CLUSTER_GROUP, Cluster, GroupPhase, GroupRecord, Query};
@@ -177,7 +178,7 @@ async fn discard(node: &Node, name: &str, group: &GroupRecord, replica: ReplicaI
 
 #[cfg(test)]
 mod tests {
-    use rafted_value::RECOVERY_TERM_STEP;
+    use rafted_value::recovery::RECOVERY_TERM_STEP;
 
     use super::*;
     use crate::cluster::replica_report::{MemberRecord, Survivor};

@@ -30,7 +30,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rafted_value::{Body, BoxFuture, Transport, TransportError};
+use rafted_value::routing::{Body, BoxFuture, Transport, TransportError};
 
 /// A gate that is closed at first, and opens once.
 #[derive(Debug, Clone, Default)]

@@ -12,9 +12,9 @@ use std::time::Duration;
 use batched_comm::{Address, Endpoint, NodeName, PeerState, PeerWatch, Request};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rafted_value::{
-    Body, BoxFuture, ClusterTag, QuicTransport, Route, Transport, TransportError, UntypedReplica, deadline_in,
-};
+use rafted_value::deadline_in;
+use rafted_value::hosting::UntypedReplica;
+use rafted_value::routing::{Body, BoxFuture, ClusterTag, QuicTransport, Route, Transport, TransportError};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rafted_value::{Body, BoxFuture, Transport, TransportError};
+use rafted_value::routing::{Body, BoxFuture, Transport, TransportError};
 
 use crate::routing::peer_liveness::Peers;
 

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use rafted_value::encoded::{CommandId, reply_of, send_in_forms, send_query};
 use rafted_value::error::{NotHappened, QueryError};
-use rafted_value::{
-    ClientSession, Clock, CommandError, CommandId, Forms, GroupClient, Value, reply_of, send_in_forms, send_query,
-};
+use rafted_value::requests::ClientSession;
+use rafted_value::routing::GroupClient;
+use rafted_value::{Clock, CommandError, Forms, Value};
 use tokio::time::Instant;
 
 use crate::cluster::{Answer, CLUSTER_GROUP, Cluster, Command, Query, Reply};

@@ -5,7 +5,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rafted_value::{Body, BoxFuture, Envelope, GroupClient, Handler, UntypedReplica, peek, wrong_replica};
+use rafted_value::hosting::UntypedReplica;
+use rafted_value::routing::{Body, BoxFuture, Envelope, GroupClient, Handler, peek, wrong_replica};
 
 use crate::cluster::CLUSTER_GROUP;
 use crate::replicas::Replicas;

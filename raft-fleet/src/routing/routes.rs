@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use rafted_value::{ClusterTag, ReplicaId, Route, UntypedReplica};
+use rafted_value::ReplicaId;
+use rafted_value::hosting::UntypedReplica;
+use rafted_value::routing::{ClusterTag, Route};
 
 use crate::cluster::{CLUSTER_GROUP, CLUSTER_INCARNATION};
 use crate::replicas::Replicas;

@@ -3,7 +3,8 @@
 //! An operator can put upgrades "on hold" to keep a downgrade possible.
 
 use parking_lot::Mutex;
-use rafted_value::{ClientSession, Forms};
+use rafted_value::Forms;
+use rafted_value::requests::ClientSession;
 
 use super::{Agreed, UpgradeState};
 

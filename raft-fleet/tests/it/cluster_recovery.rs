@@ -5,7 +5,8 @@ use raft_fleet::disaster_recovery::{
     ClusterRecovered, ClusterRecoveryPlan, ClusterReport, OfflineError, RecoveryOutcome, cluster_report,
     discard_set_aside, plan_cluster_recovery, recover_cluster,
 };
-use raft_fleet::rafted_value::{Store, StoredReplica};
+use raft_fleet::rafted_value::Store;
+use raft_fleet::rafted_value::hosting::StoredReplica;
 use raft_fleet::{Fleet, NodeError, NodeFailure};
 
 use crate::harness::{

@@ -15,7 +15,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _};
-use rafted_value::{BoxFuture, LogTime};
+use rafted_value::LogTime;
+use rafted_value::routing::BoxFuture;
 use tokio::time::Instant;
 
 use super::Kv;

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_fleet::{Fleet, GroupError, LedReplica};
-use rafted_value::{BoxFuture, CommandError};
+use rafted_value::CommandError;
+use rafted_value::routing::BoxFuture;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 

@@ -5,8 +5,9 @@
 //! each operation (`driver/crash_tests.rs`). Examples of such faults are a stopped node and a lost answer.
 
 use raft_fleet::GroupError;
+use rafted_value::CommandError;
 use rafted_value::error::QueryError;
-use rafted_value::{BoxFuture, CommandError};
+use rafted_value::routing::BoxFuture;
 
 use crate::keyspaces::{Keyspaces, KeyspacesCommand};
 use crate::shard::{ShardId, StepRefused};

@@ -31,14 +31,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
+use rafted_value::encoded::{decode_answer, encode_query, reply_of, send_in_forms, send_query};
 use rafted_value::error::{NotHappened, QueryError, UnknownOutcome};
 use rafted_value::limits::MAX_OPEN_SERIALS;
+use rafted_value::requests::ClientSession;
 use rafted_value::requests::RequestId;
+use rafted_value::routing::{BoxFuture, GroupClient};
 use rafted_value::versioned_types::wire::with_encoded;
-use rafted_value::{
-    BoxFuture, ClientSession, CommandError, GroupClient, LogTime, Value, WireError, decode_answer, encode_query,
-    reply_of, send_in_forms, send_query,
-};
+use rafted_value::{CommandError, LogTime, Value, WireError};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument as _, debug_span};

@@ -6,7 +6,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rafted_value::{BoxFuture, Clock, GroupClient, LogTime};
+use rafted_value::routing::{BoxFuture, GroupClient};
+use rafted_value::{Clock, LogTime};
 
 use crate::routing::dispatcher::{AnswerFuture, CommandFuture, Groups, Reading};
 

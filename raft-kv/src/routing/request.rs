@@ -3,7 +3,7 @@
 use std::future::{Future, IntoFuture};
 use std::time::Duration;
 
-use rafted_value::BoxFuture;
+use rafted_value::routing::BoxFuture;
 use tokio::time::Instant;
 
 use crate::error::KvError;

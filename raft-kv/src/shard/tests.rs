@@ -1,6 +1,7 @@
 //! Tests a single shard by sending it commands and queries directly.
 
-use rafted_value::{HarnessOutcome, ValueHarness, encode};
+use rafted_value::encode;
+use rafted_value::harness::{HarnessOutcome, ValueHarness};
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rafted_value::BoxFuture;
+use rafted_value::routing::BoxFuture;
 
 /// How often a held call checks whether it may run.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_fleet::{Fleet, FleetBuilder, FleetError, LocalReplica, Weight};
-use rafted_value::{BoxFuture, Context, Forms};
+use rafted_value::routing::BoxFuture;
+use rafted_value::{Context, Forms};
 
 use crate::error::check_name;
 use crate::forms::SHARD;

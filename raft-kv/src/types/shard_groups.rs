@@ -4,8 +4,9 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use raft_fleet::{Fleet, GroupError};
+use rafted_value::CommandError;
 use rafted_value::error::{NotHappened, QueryError};
-use rafted_value::{BoxFuture, CommandError};
+use rafted_value::routing::BoxFuture;
 
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;

@@ -10,7 +10,9 @@ use raft_kv::{
     Chunk, Cursor, Frozen, HashRange, KeyHash, Phase, Precondition, Run, Shard, ShardAnswer, ShardCommand, ShardId,
     ShardQuery, ShardReply, ShardStats, Step, StepTaken, Transfer,
 };
-use rafted_value::{CommandId, HarnessOutcome, LogTime, SessionId, ValueHarness};
+use rafted_value::LogTime;
+use rafted_value::encoded::{CommandId, SessionId};
+use rafted_value::harness::{HarnessOutcome, ValueHarness};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};

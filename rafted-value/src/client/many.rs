@@ -52,7 +52,6 @@ type Batch = Vec<(usize, GroupQuery)>;
 
 impl GroupClient {
     /// Sends each group its encoded query, and returns the linearizable answers that have come at the first attempt.
-    #[doc(hidden)]
     pub fn query_many(&self, queries: Vec<(Arc<str>, Bytes)>, timeout: Duration) -> BoxFuture<Vec<Option<Bytes>>> {
         let (client, timeout) = (self.clone(), timeout.min(FIRST_ATTEMPT_TIMEOUT));
         Box::pin(async move {
@@ -81,7 +80,6 @@ impl GroupClient {
     }
 
     /// Answers a request whose envelope names no group.
-    #[doc(hidden)]
     pub fn handle_many(&self, request: Bytes) -> BoxFuture<Bytes> {
         let answer = match Request::decode(request) {
             Ok(Request { envelope, body: RequestBody::QueryMany(asked) }) if asked.queries.len() <= MAX_GROUPS => {

@@ -111,13 +111,11 @@ impl FaultyDisk {
     }
 
     /// Like [`FaultyDisk::cut_power_after`], but counts from the next file that is created in a folder of this name.
-    #[doc(hidden)]
     pub fn cut_power_in(&self, folder: &'static str, operations: u64) {
         self.inner.lock().aim = Some((folder, operations));
     }
 
     /// Returns the path and the content of each file.
-    #[doc(hidden)]
     pub fn files(&self) -> Vec<(PathBuf, Vec<u8>)> {
         let inner = self.inner.lock();
         inner.names.iter().map(|(path, &node)| (path.clone(), inner.nodes[node].content.clone())).collect()
@@ -190,13 +188,11 @@ impl FaultyDisk {
     }
 
     /// The total size of all files.
-    #[doc(hidden)]
     pub fn used_bytes(&self) -> u64 {
         self.inner.lock().used_bytes()
     }
 
     /// Flips the lowest bit of one byte of a file.
-    #[doc(hidden)]
     pub fn flip_bit(&self, path: &Path, offset: u64) {
         self.change(path, |content| content[offset as usize] ^= 1);
     }

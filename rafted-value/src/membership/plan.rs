@@ -163,7 +163,7 @@ fn is_answering(status: &Status, id: ReplicaId) -> bool {
 }
 
 /// Whether the leader knows that a replica lags behind by at most [`MAX_CATCH_UP_LAG`] entries.
-pub fn is_close(status: &Status, id: ReplicaId) -> bool {
+pub(crate) fn is_close(status: &Status, id: ReplicaId) -> bool {
     let is_known = status.matched.get(&id).copied().flatten().is_some();
     id == status.replica || (is_known && lag(status, id) <= MAX_CATCH_UP_LAG)
 }

@@ -196,7 +196,7 @@ impl Route for ToTheOne {
         "client"
     }
 
-    fn local(&self, _: &str) -> Option<crate::UntypedReplica> {
+    fn local(&self, _: &str) -> Option<crate::hosting::UntypedReplica> {
         None
     }
 

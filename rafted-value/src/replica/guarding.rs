@@ -96,7 +96,6 @@ pub(super) async fn watch_size(shared: Arc<Shared>, threads: Threads) {
     }
 }
 
-#[doc(hidden)]
 impl UntypedReplica {
     /// Replaces the log of a user's value with a snapshot, so that the next program need not run this program's
     /// commands: neither here, nor on a member that catches up from this replica.

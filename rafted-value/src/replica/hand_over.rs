@@ -20,7 +20,6 @@ type IsSilent<'a> = &'a (dyn Fn(&str) -> bool + Sync);
 
 impl UntypedReplica {
     /// If this replica leads, transfers the leadership, and waits for a moment until another member has it.
-    #[doc(hidden)]
     pub fn hand_over_before_stop<'a>(&'a self, is_silent: IsSilent<'a>) -> BoxFuture<'a, ()> {
         async move {
             let Some(successor) = self.choose_successor(is_silent).await else { return };

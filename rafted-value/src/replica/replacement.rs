@@ -32,7 +32,6 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 impl UntypedReplica {
     /// See [`Replica::replace_replica`](crate::Replica::replace_replica).
-    #[doc(hidden)]
     pub fn replace_from<'a>(&'a self, node: &'a str) -> BoxFuture<'a, io::Result<Option<PathBuf>>> {
         let failed = move |reason| {
             io::Error::other(format!("the replica of {} was not replaced from {node}: {reason}", self.spec().group))

@@ -17,7 +17,6 @@ const PURGE_CHECK_PAUSE: Duration = Duration::from_millis(5);
 
 impl UntypedReplica {
     /// Rewrites this replica's data in the version that its group uses. Returns the oldest version that remains.
-    #[doc(hidden)]
     pub fn convert_stored_data(&self) -> BoxFuture<'_, io::Result<u32>> {
         async move {
             let failed =

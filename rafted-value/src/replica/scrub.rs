@@ -180,13 +180,11 @@ impl Scrubber {
 impl UntypedReplica {
     /// A number that is unique in this process. It changes when the replica restarts or installs a snapshot. Such a
     /// snapshot may bring back deleted data, so the replica then needs another scrub.
-    #[doc(hidden)]
     pub fn origin(&self) -> u64 {
         self.inner.shared.origin()
     }
 
     /// Replaces the stored snapshot with a new one from memory. Returns whether that has succeeded.
-    #[doc(hidden)]
     pub fn rewrite_snapshot(&self) -> BoxFuture<'_, bool> {
         async move { self.force_snapshot().await.is_ok() }.boxed()
     }

@@ -28,7 +28,6 @@ impl UntypedReplica {
     }
 
     /// Fails if the commands or replies of `V` differ from those of this replica's value.
-    #[doc(hidden)]
     pub fn check_commands_of<V: Value>(&self) -> Result<(), NotHappened> {
         let types = DescribedTypes::of_value::<V>().filter(|types| !self.has_types(types.fingerprint));
         let verdict =

@@ -63,7 +63,6 @@ impl UntypedReplica {
     }
 
     /// Returns [`Status::config_awaits_restart`]. This is cheaper than [`UntypedReplica::status`].
-    #[doc(hidden)]
     pub fn config_awaits_restart(&self) -> bool {
         self.inner.core_config.needs_restart_for(&self.inner.shared.config())
     }

@@ -146,7 +146,6 @@ impl ClientSession {
     }
 
     /// Like [`ClientSession::open_for`], but returns `None` instead of waiting.
-    #[doc(hidden)]
     pub fn try_open_for(&self, group: &str, now: LogTime, timeout: Duration) -> Option<RequestId> {
         let slot = self.inner.slots.clone().try_acquire_owned().ok()?;
         let opened = self.try_open(Some(group))?;

@@ -105,13 +105,11 @@ pub fn decode_reply<V: Value>(reply: &[u8]) -> Result<V::Reply, WireError> {
 
 /// Decodes a command's reply, and converts a decoding error into the error that the command's sender gets. If the reply
 /// cannot be decoded, the command has still run, so the error is an unknown outcome.
-#[doc(hidden)]
 pub fn reply_of<V: Value>(reply: &[u8]) -> Result<V::Reply, CommandError> {
     decode_reply::<V>(reply).map_err(|error| UnknownOutcome::Interrupted(error.to_string()).into())
 }
 
 /// Encodes a query, sends it with `send`, and decodes the answer.
-#[doc(hidden)]
 pub async fn send_query<V: Value, F: Future<Output = Result<Bytes, QueryError>>>(
     query: &V::Query,
     send: impl FnOnce(Bytes) -> F,

@@ -46,7 +46,6 @@ impl IdempotencyKey {
     }
 
     /// Returns the id of a command that is sent at the time `now`.
-    #[doc(hidden)]
     pub fn id(&self, now: LogTime) -> Result<CommandId, NotHappened> {
         match &self.0 {
             Name::Text(key, expires) => CommandId::of_key(key, expires.unwrap_or((now + MAX_REPEATABLE).into())),

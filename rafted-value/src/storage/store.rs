@@ -439,7 +439,6 @@ impl Store {
     }
 
     /// Statistics of the tables; `None` if this store keeps them in memory. This never waits for the disk.
-    #[doc(hidden)]
     pub fn table_stats(&self) -> Option<TableStats> {
         self.tables().map(|tables| tables.stats())
     }
@@ -457,13 +456,11 @@ impl Store {
 
     /// How long the log's current write and sync have been running; zero if there is none. Unlike
     /// [`Store::log_sync_times`], this shows a disk that hangs.
-    #[doc(hidden)]
     pub fn open_write_age(&self) -> std::time::Duration {
         self.inner.wal.open_write_age()
     }
 
     /// Starts a write to the log that changes nothing, so that an idle node notices a disk that hangs or has failed.
-    #[doc(hidden)]
     pub fn probe_disk(&self) {
         self.inner.wal.probe();
     }

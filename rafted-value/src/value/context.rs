@@ -52,19 +52,16 @@ impl<'a> Context<'a> {
     }
 
     /// Sets [`Context::version_in_use`].
-    #[doc(hidden)]
     pub fn with_version_in_use(self, version_in_use: Option<u32>) -> Self {
         Self { version_in_use, ..self }
     }
 
     /// In a command of a group: the newest version of all commands so far, including this one.
-    #[doc(hidden)]
     pub fn version_in_use(&self) -> Option<u32> {
         self.version_in_use
     }
 
     /// Sets [`Context::log_time`].
-    #[doc(hidden)]
     pub fn with_log_time(self, log_time: LogTime) -> Self {
         Self { log_time, ..self }
     }
@@ -101,7 +98,6 @@ impl<'a> Context<'a> {
     }
 
     /// Sets [`Context::index`].
-    #[doc(hidden)]
     pub fn with_index(self, index: u64) -> Self {
         Self { index, ..self }
     }
@@ -118,14 +114,12 @@ impl<'a> Context<'a> {
     }
 
     /// Sets [`Context::is_scrubbing`].
-    #[doc(hidden)]
     pub fn with_scrubbing(self) -> Self {
         Self { is_scrubbing: true, ..self }
     }
 
     /// In [`Value::tidy_table`](crate::Value::tidy_table): whether the value should delete its outdated rows, and report its garbage. Such calls
     /// are repeated until one reports no further work.
-    #[doc(hidden)]
     pub fn is_scrubbing(&self) -> bool {
         self.is_scrubbing
     }
@@ -135,19 +129,16 @@ impl<'a> Context<'a> {
     }
 
     /// Lets code read a table. Ids for new rows are derived from `seed`, so each command needs a different seed.
-    #[doc(hidden)]
     pub fn with_table(self, table: &'a Table, seed: u64) -> Self {
         Self { table: Some((table, seed)), ..self }
     }
 
     /// The table of [`Context::with_table`].
-    #[doc(hidden)]
     pub fn table(&self) -> Option<&'a Table> {
         self.table.map(|(table, _)| table)
     }
 
     /// The seed of [`Context::with_table`].
-    #[doc(hidden)]
     pub fn table_seed(&self) -> u64 {
         self.table.map_or(self.index, |(_, seed)| seed)
     }
@@ -239,14 +230,12 @@ impl<'a> Context<'a> {
     }
 
     /// In [`Value::table_query`](crate::Value::table_query): leaves the rest of this query out of the replica's processor time.
-    #[doc(hidden)]
     pub fn exclude_from_load(&self) {
         self.host.exclude_from_load();
     }
 
     /// In [`Value::table_query`](crate::Value::table_query) or [`Value::long_query`](crate::Value::long_query): lets the returned function wait for `permit` without a
     /// thread. It then runs on a thread of its own. Only the permits limit the number of such threads.
-    #[doc(hidden)]
     pub fn require_permit(&self, permit: PendingPermit) {
         self.host.require_permit(permit);
     }

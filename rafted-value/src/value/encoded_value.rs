@@ -27,7 +27,6 @@ impl EncodedValue {
     }
 
     /// Like [`Self::of`], but writes an older `version`, if the value supports that ([`Value::write_pieces_as`]).
-    #[doc(hidden)]
     pub fn in_version<V: Value>(value: &V, mut version: u32) -> Result<Self, UpgradeError> {
         let mut pieces = Vec::new();
         if version == V::VERSION || !value.write_pieces_as(version, &mut PieceWriter::to_list(&mut pieces))? {

@@ -137,7 +137,6 @@ impl<V: Value> Leading<V> {
     }
 
     /// Whether the replica still leads in [`Self::term`].
-    #[doc(hidden)]
     pub fn is_current(&self) -> bool {
         self.source.hook_queue().is_some_and(|queue| queue.leading_term() == self.term)
     }

@@ -104,7 +104,6 @@ impl Table {
 
     /// Like [`Table::write`] for each row, but a deleted row that has never reached the files leaves no trace. To check
     /// that, this looks up recently written rows in the files. Returns whether the files may have a deleted row.
-    #[doc(hidden)]
     pub fn write_all(&mut self, writes: &mut dyn Iterator<Item = (Shared, Option<&[u8]>)>) -> bool {
         let (mut recent, mut frees_files, has_base) = (Vec::new(), false, self.complete_base().is_some());
         for (key, value) in writes {
@@ -167,7 +166,6 @@ impl Table {
 
     /// Finds the rows before and after a deleted `key`, so that later reads skip all deleted rows between them. The
     /// search stays between `start` and `end`, and may read the disk. If the row exists, nothing happens.
-    #[doc(hidden)]
     pub fn find_gap(&self, key: &[u8], start: &[u8], end: &[u8]) {
         if self.complete_base().is_none() || key < start || key >= end {
             return;
@@ -198,7 +196,6 @@ impl Table {
     }
 
     /// Whether this key is directly beside many deleted rows that scans skip. This never reads the disk.
-    #[doc(hidden)]
     pub fn borders_long_gap(&self, key: &[u8]) -> bool {
         let gaps = self.gaps.lock();
         gaps.long.start_of(key).is_some() || gaps.long.end_of(&[key, &[0]].concat()).is_some()
@@ -211,7 +208,6 @@ impl Table {
 
     /// Reports that all rows from `start` up to `end` were just deleted, so that [`Table::queue`] need not read them
     /// from the files again. The range must have no rows.
-    #[doc(hidden)]
     pub fn note_empty(&mut self, start: &[u8], end: &[u8]) {
         debug_assert!(self.range(start, end).next().is_none(), "the range has rows");
         if self.complete_base().is_some() {

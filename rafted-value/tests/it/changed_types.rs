@@ -1,12 +1,11 @@
 //! Several releases of an invoice service. Marked changes go out node by node, and unmarked ones are refused.
 
 use bytes::Bytes;
+use rafted_value::encoded::{CommandId, answer_fingerprint, encode_command, reply_of, send_query};
 use rafted_value::error::{NotHappened, QueryError, StartError};
+use rafted_value::hosting::ValueFactory;
 use rafted_value::rkyv::{self, rancor, with};
-use rafted_value::{
-    Candidate, CommandError, CommandId, Decider, Decision, GroupConfig, Replica, Round, Value, ValueFactory,
-    answer_fingerprint, encode_command, reply_of, send_query,
-};
+use rafted_value::{Candidate, CommandError, Decider, Decision, GroupConfig, Replica, Round, Value};
 
 use crate::cluster::{Cluster, GROUP, TIMEOUT, WAIT, eventually, wall};
 use crate::site::Site;
@@ -369,7 +368,7 @@ async fn an_export_is_converted_by_a_marked_type_and_refused_by_others() {
         (&file, ValueFactory::of::<Total>(None), "with its own type"),
     ];
     for (bytes, program, expected) in table {
-        let read = rafted_value::ExportedValue::read(&mut bytes.as_slice(), program).await;
+        let read = rafted_value::encoded::ExportedValue::read(&mut bytes.as_slice(), program).await;
         let outcome = read.map_or_else(|error| error.to_string(), |_| "accepted".into());
         assert!(outcome.contains(expected), "{expected}: {outcome}");
     }

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use rafted_value::{Clock, Context, TokioClock, encode_command};
+use rafted_value::encoded::encode_command;
+use rafted_value::{Clock, Context, TokioClock};
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Command, GROUP, Journal, TIMEOUT, eventually};

@@ -7,11 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rafted_value::encoded::{decode_answer, decode_reply, encode_command, encode_query};
 use rafted_value::error::{QueryError, StartError, StoreError};
+use rafted_value::hosting::{ReplicaSpec, UntypedReplica, ValueFactory};
+use rafted_value::requests::ClientSession;
+use rafted_value::routing::{ClusterTag, GroupClient, Route};
 use rafted_value::{
-    ClientSession, Clock, ClusterTag, CommandError, GroupClient, GroupConfig, LogTime, Member, ReplicaId, ReplicaSpec,
-    Role, Route, Store, SystemClock, TokioClock, UntypedReplica, Value, ValueFactory, decode_answer, decode_reply,
-    encode_command, encode_query,
+    Clock, CommandError, GroupConfig, LogTime, Member, ReplicaId, Role, Store, SystemClock, TokioClock, Value,
 };
 use tokio::time::Instant;
 

@@ -3,12 +3,12 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use rafted_value::encoded::{decode_answer, decode_reply, encode_command, encode_query};
 use rafted_value::error::{NotHappened, QueryError};
+use rafted_value::hosting::{ReplicaSpec, UntypedReplica, ValueFactory};
 use rafted_value::limits::MAX_QUERY_BYTES;
-use rafted_value::{
-    Clock, ClusterTag, CommandError, GroupConfig, PieceError, PieceWriter, ReplicaSpec, Role, SystemClock,
-    UntypedReplica, Value, ValueFactory, decode_answer, decode_reply, encode_command, encode_query,
-};
+use rafted_value::routing::ClusterTag;
+use rafted_value::{Clock, CommandError, GroupConfig, PieceError, PieceWriter, Role, SystemClock, Value};
 
 use crate::cluster::{Cluster, GROUP, TIMEOUT, eventually};
 use crate::telemetry::{collect_warnings, recorded, was_reported};

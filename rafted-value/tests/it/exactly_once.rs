@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use rafted_value::encoded::encode_command;
 use rafted_value::error::{NotHappened, UnknownOutcome};
 use rafted_value::limits::RECORD_MARGIN;
 use rafted_value::requests::RequestId;
-use rafted_value::{Clock, CommandError, GroupConfig, LogTime, SystemClock, encode_command};
+use rafted_value::{Clock, CommandError, GroupConfig, LogTime, SystemClock};
 
 use crate::cluster::{Cluster, Command, GROUP, Journal, TIMEOUT, eventually, wall};
 
@@ -176,7 +177,7 @@ async fn a_leader_whose_clock_is_hours_off_neither_moves_log_time_nor_expires_co
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_whose_clock_is_hours_off_learns_the_groups_time() {
     let cluster = Cluster::memory(&THREE).await;
-    let session = rafted_value::ClientSession::random();
+    let session = rafted_value::requests::ClientSession::random();
     let ahead = wall().saturating_add(HOURS);
     let open = session.open(ahead, TIMEOUT).await;
     let error = send(&cluster, "n1", &mark(&open)).await.unwrap_err();
@@ -186,7 +187,7 @@ async fn a_client_whose_clock_is_hours_off_learns_the_groups_time() {
     let open = session.open(wall().saturating_add(HOURS), TIMEOUT).await;
     send(&cluster, "n1", &mark(&open)).await.unwrap();
 
-    let session = rafted_value::ClientSession::random();
+    let session = rafted_value::requests::ClientSession::random();
     let behind = earlier(wall(), HOURS);
     let open = session.open(behind, TIMEOUT).await;
     let error = send(&cluster, "n1", &mark(&open)).await.unwrap_err();

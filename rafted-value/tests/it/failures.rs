@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use rafted_value::{Clock, CommandError, Role, TokioClock, encode_command};
+use rafted_value::encoded::encode_command;
+use rafted_value::{Clock, CommandError, Role, TokioClock};
 
 use crate::cluster::{Cluster, Command, GROUP, Journal, TIMEOUT, eventually, wall};
 

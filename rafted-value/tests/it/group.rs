@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use rafted_value::encoded::encode_command;
 use rafted_value::error::MembersError;
+use rafted_value::hosting::ProposeError;
 use rafted_value::inspection::Inspection;
-use rafted_value::{CommandError, GroupConfig, LogTime, ProposeError, Role, encode_command};
+use rafted_value::{CommandError, GroupConfig, LogTime, Role};
 
 use crate::cluster::{Cluster, Command, GROUP, Journal, TIMEOUT, eventually, wall};
 
@@ -83,7 +85,7 @@ async fn an_old_leader_behind_a_partition_answers_no_query_and_no_command() {
     let other = THREE.iter().find(|name| **name != old).unwrap();
     cluster.add(other, 2).await.unwrap();
     let replica = &cluster.nodes[&old].replica;
-    let query = rafted_value::encode_query::<Journal>(&crate::cluster::Query::All).unwrap();
+    let query = rafted_value::encoded::encode_query::<Journal>(&crate::cluster::Query::All).unwrap();
     assert!(replica.read(query, Duration::from_millis(500)).await.is_err(), "the old leader served a stale read");
     let command = encode_command::<Journal>(&Command::Add(99), None, 0).unwrap();
     let refused = replica.propose(command, Duration::from_millis(500)).await.unwrap_err();

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rafted_value::{Body, BoxFuture, ReplicaId, Transport, TransportError, UntypedReplica, wrong_replica};
+use rafted_value::ReplicaId;
+use rafted_value::hosting::UntypedReplica;
+use rafted_value::routing::{Body, BoxFuture, Transport, TransportError, wrong_replica};
 
 use crate::cluster::GROUP;
 
@@ -168,7 +170,7 @@ impl Hub {
         if self.is_cut(from, to) {
             return Err(TransportError::NotSent(format!("the link from {from} to {to} is cut")));
         }
-        let envelope = rafted_value::peek(request).expect("the request should have a valid envelope");
+        let envelope = rafted_value::routing::peek(request).expect("the request should have a valid envelope");
         Ok(self.find(to, &envelope.group))
     }
 }

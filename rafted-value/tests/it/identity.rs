@@ -12,7 +12,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use rafted_value::{Member, ReplicaId, Role, encode_query};
+use rafted_value::encoded::encode_query;
+use rafted_value::{Member, ReplicaId, Role};
 
 use crate::cluster::{Cluster, Journal, Query, eventually};
 
@@ -100,7 +101,7 @@ async fn with_an_id_used_twice_the_same_interleaving_would_undo_a_committed_entr
         .await;
     let query = encode_query::<Journal>(&Query::All).unwrap();
     let answer = cluster.nodes["n3"].replica.read(query, Duration::from_secs(10)).await.unwrap();
-    let read: Vec<i64> = rafted_value::decode_answer::<Journal>(&answer).unwrap();
+    let read: Vec<i64> = rafted_value::encoded::decode_answer::<Journal>(&answer).unwrap();
     assert_eq!(read, [1], "with a reused id, a linearizable read should miss the acknowledged entry");
     cluster.shutdown().await;
 }

@@ -3,9 +3,11 @@
 
 use std::time::Duration;
 
+use rafted_value::encoded::{encode_command, encode_query};
 use rafted_value::error::{NotHappened, QueryError, UnknownOutcome};
+use rafted_value::hosting::ValueFactory;
 use rafted_value::limits::MAX_ANSWER_BYTES;
-use rafted_value::{CommandError, GroupConfig, Value, ValueFactory, encode_command, encode_query};
+use rafted_value::{CommandError, GroupConfig, Value};
 
 use crate::cluster::{Cluster, GROUP, TIMEOUT};
 
@@ -65,7 +67,7 @@ async fn a_command_whose_reply_is_too_large_has_run_and_its_sender_learns_it_imm
         assert_eq!(outcome.map(|reply| reply.len()), Err(CommandError::Unknown(UnknownOutcome::ReplyGone)), "at {at}");
         let counted = client.query(GROUP, encode_query::<Verbose>(&1).unwrap(), TIMEOUT).await.unwrap();
         assert_eq!(
-            rafted_value::decode_answer::<Verbose>(&counted).unwrap(),
+            rafted_value::encoded::decode_answer::<Verbose>(&counted).unwrap(),
             [count],
             "at {at}: the command must run exactly once"
         );

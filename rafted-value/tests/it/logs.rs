@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
+use rafted_value::encoded::encode_command;
 use rafted_value::inspection::{Inspection, RecordContent};
-use rafted_value::{GroupConfig, LogPosition, encode_command};
+use rafted_value::{GroupConfig, LogPosition};
 
 use crate::cluster::{Cluster, Command, Journal, TIMEOUT, eventually};
 

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use batched_comm::test_net::TestNet;
 use futures_util::future::join_all;
-use rafted_value::{ClientSession, Clock, Role, TokioClock, encode_command};
+use rafted_value::encoded::encode_command;
+use rafted_value::requests::ClientSession;
+use rafted_value::{Clock, Role, TokioClock};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Command, GROUP, Journal, TIMEOUT};

@@ -4,9 +4,11 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use rafted_value::encoded::{encode_command, encode_query};
+use rafted_value::hosting::{ReplicaSpec, UntypedReplica, ValueFactory};
+use rafted_value::routing::ClusterTag;
 use rafted_value::{
-    AppliedCommand, ClusterTag, GroupConfig, LeaderHook, Leading, PieceError, PieceWriter, ReplicaSpec, Role, Store,
-    UntypedReplica, Value, ValueFactory, encode_command, encode_query, stats,
+    AppliedCommand, GroupConfig, LeaderHook, Leading, PieceError, PieceWriter, Role, Store, Value, stats,
 };
 use testkit::recorder::names;
 

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use batched_comm::{Endpoint, Identity};
 use parking_lot::Mutex;
+use rafted_value::encoded::{decode_answer, decode_reply, encode_command, encode_query};
 use rafted_value::error::StartError;
-use rafted_value::{
-    ClusterTag, GroupClient, QuicTransport, Replica, Route, Store, UntypedReplica, decode_answer, decode_reply,
-    encode_command, encode_query,
-};
+use rafted_value::hosting::UntypedReplica;
+use rafted_value::routing::{ClusterTag, GroupClient, QuicTransport, Route};
+use rafted_value::{Replica, Store};
 
 use crate::cluster::{Command, Journal, Query, TIMEOUT, eventually};
 

@@ -4,8 +4,10 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use rafted_value::encoded::{encode_command, encode_config_change};
 use rafted_value::error::NotHappened;
-use rafted_value::{CommandError, GroupConfig, ProposeError, Role, Status, encode_command, encode_config_change};
+use rafted_value::hosting::ProposeError;
+use rafted_value::{CommandError, GroupConfig, Role, Status};
 
 use crate::cluster::{Cluster, Command, GROUP, Journal, TIMEOUT, eventually, wall};
 use crate::site::Site;

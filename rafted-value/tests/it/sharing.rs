@@ -1,6 +1,6 @@
 //! Tests that concurrent requests are batched, so that they need only a few messages.
 
-use rafted_value::{decode_answer, encode_command, encode_query};
+use rafted_value::encoded::{decode_answer, encode_command, encode_query};
 
 use crate::cluster::{Cluster, Command, Journal, Query, TIMEOUT};
 

@@ -2,8 +2,10 @@
 
 use std::cell::Cell;
 
+use rafted_value::encoded::encode_command;
 use rafted_value::error::NotHappened;
-use rafted_value::{CommandError, GroupConfig, MAX_DECIDED_BYTES, Value, ValueFactory, encode_command};
+use rafted_value::hosting::ValueFactory;
+use rafted_value::{CommandError, GroupConfig, MAX_DECIDED_BYTES, Value};
 
 use crate::cluster::{Cluster, GROUP, TIMEOUT};
 

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use rafted_value::{Member, ReplicaId, Role, UntypedReplica, encode_command};
+use rafted_value::encoded::encode_command;
+use rafted_value::hosting::UntypedReplica;
+use rafted_value::{Member, ReplicaId, Role};
 
 use crate::cluster::{Cluster, Command, Journal, TIMEOUT, eventually};
 

@@ -5,9 +5,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use batched_comm::{Endpoint, Identity};
-use rafted_value::{
-    Clock, GroupConfig, Replica, Role, SnapshotLimits, Store, SystemClock, UntypedReplica, Value, ValueFactory,
-};
+use rafted_value::hosting::{UntypedReplica, ValueFactory};
+use rafted_value::{Clock, GroupConfig, Replica, Role, SnapshotLimits, Store, SystemClock, Value};
 
 use crate::cluster::{Cluster, Command, GROUP, Journal, TIMEOUT, eventually};
 use crate::sleeping::put_to_sleep;

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use rafted_value::{GroupConfig, Role, UntypedReplica, decode_answer, encode_query};
+use rafted_value::encoded::{decode_answer, encode_query};
+use rafted_value::hosting::UntypedReplica;
+use rafted_value::{GroupConfig, Role};
 
 use crate::cluster::{Cluster, GROUP, Journal, Query, TIMEOUT, eventually};
 use crate::hub::Hub;

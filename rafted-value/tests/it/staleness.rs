@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use rafted_value::encoded::{decode_answer, encode_query};
 use rafted_value::error::{NotHappened, QueryError};
-use rafted_value::{decode_answer, encode_query};
 
 use crate::cluster::{Cluster, GROUP, Journal, Query, TIMEOUT};
 

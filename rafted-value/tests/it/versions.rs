@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
+use rafted_value::encoded::{decode_reply, encode_command};
 use rafted_value::error::{MembersError, NotHappened, StartError};
+use rafted_value::hosting::{ProposeError, ValueFactory};
 use rafted_value::{
-    CommandError, Context, Forms, GroupConfig, PieceError, PieceWriter, ProposeError, Role, UpgradeError, Value,
-    ValueFactory, decode, decode_reply, encode, encode_command,
+    CommandError, Context, Forms, GroupConfig, PieceError, PieceWriter, Role, UpgradeError, Value, decode, encode,
 };
 
 use crate::cluster::{Cluster, GROUP, TIMEOUT, eventually, wall};

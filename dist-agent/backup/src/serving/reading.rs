@@ -33,7 +33,8 @@ use dist_agent_core::state_machine::registry::SavedTypes;
 use dist_agent_core::stored::message::AGENTS_KEYSPACE;
 use raft_kv::request::ScanCursor;
 use raft_kv::{CHECKPOINT_KEPT_FOR, CHECKPOINT_RENEWAL_INTERVAL, Checkpoint, KeyedValue as _, KvError, final_name};
-use rafted_value::{BoxFuture, LogTime};
+use rafted_value::LogTime;
+use rafted_value::routing::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 use self::large_agent::LargeAgent;

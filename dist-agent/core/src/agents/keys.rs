@@ -8,7 +8,8 @@ use futures_util::FutureExt as _;
 use raft_kv::limits::MAX_KEYS_PER_REQUEST;
 use raft_kv::request::Page;
 use raft_kv::{KeyedTypes, KeyedValue as _, Keyspace, KvError, Policy, Precondition};
-use rafted_value::{BoxFuture, deadline_in};
+use rafted_value::deadline_in;
+use rafted_value::routing::BoxFuture;
 use tokio::time::Instant;
 
 use super::{Access, Agents};

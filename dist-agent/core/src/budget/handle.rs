@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rafted_value::{BoxFuture, LogTime};
+use rafted_value::LogTime;
+use rafted_value::routing::BoxFuture;
 
 use super::messages::{
     AtEnd, BudgetAnswer, BudgetCommand, BudgetQuery, BudgetReply, HoldPage, Left, Limit, Limits, Reserve, Settle, Take,

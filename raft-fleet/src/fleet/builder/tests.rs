@@ -4,9 +4,10 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use batched_comm::{Address, EndpointConfig, MemoryCa};
+use rafted_value::encoded::encode_command_as;
 use rafted_value::error::NotHappened;
 use rafted_value::limits::MAX_OPEN_SERIALS;
-use rafted_value::{CommandError, Value as _, encode_command_as};
+use rafted_value::{CommandError, Value as _};
 use tempfile::TempDir;
 use testkit::fleet::eventually;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rafted_value::answer_fingerprint;
+use rafted_value::encoded::answer_fingerprint;
 use rafted_value::error::NotHappened;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until, timeout};

@@ -92,7 +92,7 @@ impl<K: KeyedValue> Watch<K> {
                 keyspace.dispatcher.query_by::<Shard<K>, _>(keyspace.target(key), query, Reading::Latest, limit, read)
             };
             let (value, encoded) = change?.read(ask).await?;
-            let fingerprint = rafted_value::answer_fingerprint(&encoded);
+            let fingerprint = rafted_value::encoded::answer_fingerprint(&encoded);
             let is_new = self.last_fingerprint.replace(fingerprint) != Some(fingerprint);
             let version = value.as_ref().map(|(_, version)| *version);
             self.pause = match (is_new, version == self.last_version) {

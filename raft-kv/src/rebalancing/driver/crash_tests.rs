@@ -13,7 +13,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use raft_fleet::GroupError;
 use rafted_value::error::{QueryError, UnknownOutcome};
-use rafted_value::{BoxFuture, Context, HarnessOutcome, LogTime, Value, ValueHarness, decode, encode};
+use rafted_value::harness::{HarnessOutcome, ValueHarness};
+use rafted_value::routing::BoxFuture;
+use rafted_value::{Context, LogTime, Value, decode, encode};
 
 use super::*;
 use crate::hash::KeyHash;

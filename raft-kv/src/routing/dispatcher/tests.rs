@@ -308,7 +308,7 @@ impl Groups for Arc<World> {
         Box::pin(async move {
             while let Reading::Changed { known, wait } = reading {
                 let answer = world.query(&group, query.clone(), Reading::Latest, Duration::ZERO).await?;
-                if rafted_value::answer_fingerprint(&answer) != known || begun.elapsed() >= wait {
+                if rafted_value::encoded::answer_fingerprint(&answer) != known || begun.elapsed() >= wait {
                     return Ok(answer);
                 }
             }

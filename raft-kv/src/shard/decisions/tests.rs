@@ -6,7 +6,8 @@
 
 use std::ops::Bound::Unbounded;
 
-use rafted_value::{Context, DeciderHarness, HarnessCommand, HarnessRound, LogTime, SlowCode, Value};
+use rafted_value::harness::{DeciderHarness, HarnessCommand, HarnessRound, SlowCode};
+use rafted_value::{Context, LogTime, Value};
 
 use super::*;
 use crate::hash::{HashRange, KeyHash};

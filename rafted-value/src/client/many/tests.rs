@@ -7,10 +7,13 @@ use tokio::time::sleep;
 
 use super::*;
 use crate::client::Route;
+use crate::encoded::encode_query;
+use crate::hosting::ValueFactory;
 use crate::replica::ReplicaSpec;
 use crate::replica::claims::plant_stale_terms;
+use crate::routing::peek;
 use crate::transport::{Body, Transport, TransportError};
-use crate::{GroupConfig, Member, Store, Value, ValueFactory, decode, encode_query, peek};
+use crate::{GroupConfig, Member, Store, Value, decode};
 
 const NODES: [&str; 3] = ["a", "b", "c"];
 const GROUPS: [&str; 8] = ["0", "1", "2", "3", "4", "5", "6", "7"];

@@ -81,7 +81,6 @@ impl StoreConfig {
     }
 
     /// Moves data to the disk early enough that the data in memory stays below this size, too.
-    #[doc(hidden)]
     pub fn with_max_data(self, max_data_bytes: Option<u64>) -> Self {
         Self { max_data_bytes, ..self }
     }
@@ -109,7 +108,6 @@ impl StoreConfig {
     }
 
     /// Makes a store in virtual time use `disk` instead of real files. Its log files may be as small as 16 KiB.
-    #[doc(hidden)]
     #[cfg(any(test, feature = "test-store"))]
     pub fn with_faulty_disk(self, disk: FaultyDisk, segment_bytes: u64) -> Self {
         Self { disk: Some(disk), log: self.log.with_segment_bytes(segment_bytes), ..self }

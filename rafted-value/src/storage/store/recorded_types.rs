@@ -48,7 +48,6 @@ struct Survey {
 
 impl Store {
     /// Compares the types of each subject with those of its data. Records them only if all of them pass.
-    #[doc(hidden)]
     pub fn check_types(&self, mut subjects: Vec<Subject>) -> BoxFuture<'_, Result<(), StartError>> {
         subjects.retain(|(_, factory, _)| factory.types().is_some());
         async move {

@@ -15,13 +15,11 @@ const FILE: &str = "purged";
 
 impl Store {
     /// Whether the store has a data directory.
-    #[doc(hidden)]
     pub fn has_files(&self) -> bool {
         self.inner.files.is_some()
     }
 
     /// Returns the time of [`Store::set_scrubbed_at`]; `None` if it was never set, and time 0 if it cannot be read.
-    #[doc(hidden)]
     pub async fn scrubbed_at(&self) -> Option<LogTime> {
         let (disk, path) = (self.inner.files.as_ref()?.disk.clone(), self.dir().join(FILE));
         let read = move || {
@@ -35,7 +33,6 @@ impl Store {
     }
 
     /// Stores the time at which the last complete scrub began.
-    #[doc(hidden)]
     pub async fn set_scrubbed_at(&self, time: LogTime) -> io::Result<()> {
         self.replace_file(FILE, time.as_millis().to_le_bytes().into()).await
     }

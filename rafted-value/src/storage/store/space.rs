@@ -5,20 +5,17 @@ use crate::status::ReplicaId;
 
 impl Store {
     /// Whether the disk is so full that the log accepts no commands.
-    #[doc(hidden)]
     pub fn is_log_full(&self) -> bool {
         self.wal().is_full()
     }
 
     /// The free space on the store's disk; `None` if it is unknown, or if the store is in memory.
-    #[doc(hidden)]
     pub async fn free_disk_bytes(&self) -> Option<u64> {
         let (disk, dir) = self.inner.files.as_ref().map(|files| (files.disk.clone(), files.dir.clone()))?;
         self.threads().run(move || disk.available_bytes(&dir)).await.ok()?.ok()
     }
 
     /// The space that the replicas' data takes on the disk: that of the tables, or else that of the snapshots.
-    #[doc(hidden)]
     pub async fn data_disk_bytes(&self) -> u64 {
         let Some(files) = &self.inner.files else { return 0 };
         if let Some(tables) = &files.tables {
@@ -29,14 +26,12 @@ impl Store {
     }
 
     /// Keeps the data in memory that can move to tables well below this size, from now on.
-    #[doc(hidden)]
     pub fn limit_movable_bytes(&self, bytes: u64) {
         self.tables().inspect(|tables| tables.limit_usage(bytes));
     }
 
     /// Returns the groups whose replicas cannot catch up, because the disk has no room for a snapshot. Each comes with
     /// the free bytes that it needs.
-    #[doc(hidden)]
     pub fn unfit_snapshots(&self) -> Vec<(String, u64)> {
         let with_group = |(replica, bytes)| Some((self.replica(ReplicaId::new(replica)?)?.group, bytes));
         self.throttle().unfit().into_iter().filter_map(with_group).collect()
@@ -44,7 +39,6 @@ impl Store {
 
     /// Returns the space that running compactions, snapshots and transfers will free when they end. This lists all
     /// their files, so call it only if space is low.
-    #[doc(hidden)]
     pub async fn temporary_disk_bytes(&self) -> u64 {
         let store = self.clone();
         let measure = move || {

@@ -26,7 +26,6 @@ const ENTRY_BYTES: usize = 1 << 20;
 
 type Found = io::Result<Option<String>>;
 
-#[doc(hidden)]
 impl Store {
     /// Verifies the snapshot, the table and the entries of a replica, which may be running. A pause after each file
     /// keeps the average below `bytes_per_second`.

@@ -88,7 +88,7 @@ async fn a_long_poll_does_not_spend_its_time_on_silent_nodes() {
     let (store, wait) = (Store::memory_simulated("n1"), Duration::from_secs(5));
     let replica = start(&store, "g").await;
     let leader = Arc::new(Leader { replica: replica.clone(), lost: 2, is_silent: true, calls: AtomicU32::new(0) });
-    let query = crate::encode_query::<Bag>(&()).unwrap();
+    let query = crate::encoded::encode_query::<Bag>(&()).unwrap();
     let polled = GroupClient::new(leader.clone(), leader).query_changed("g", query.clone(), 0, wait, wait).await;
     assert_eq!(polled, Ok(replica.read_any(query).await.unwrap()));
     replica.shutdown().await;

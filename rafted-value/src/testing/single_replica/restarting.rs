@@ -56,7 +56,8 @@ async fn a_full_disk_stops_a_start_only_if_new_types_must_be_recorded() {
         disk.set_capacity(None);
         let store = open(&disk);
         disk.set_capacity(is_full.then(|| disk.used_bytes()));
-        let checked = store.check_types(vec![("g".into(), crate::ValueFactory::of::<Bag>(None), Vec::new())]).await;
+        let checked =
+            store.check_types(vec![("g".into(), crate::hosting::ValueFactory::of::<Bag>(None), Vec::new())]).await;
         assert_eq!(checked.is_ok(), starts, "{checked:?}");
         assert_eq!(disk.open_to_read(&Path::new(DIR).join("types")).is_ok(), starts);
         store.close().await;

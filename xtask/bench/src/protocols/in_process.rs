@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use rafted_value::{
-    Body, BoxFuture, ClusterTag, GroupClient, GroupConfig, Member, ReplicaId, ReplicaSpec, Store, Transport,
-    TransportError, UntypedReplica, ValueFactory,
-};
+use rafted_value::hosting::{ReplicaSpec, UntypedReplica, ValueFactory};
+use rafted_value::routing::{Body, BoxFuture, ClusterTag, GroupClient, Transport, TransportError};
+use rafted_value::{GroupConfig, Member, ReplicaId, Store};
 
 use super::raft::{Members, RaftClient, Table, group_name};
 

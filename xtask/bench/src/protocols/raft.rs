@@ -13,10 +13,11 @@ use anyhow::{Context, Result, bail, ensure};
 use batched_comm::{Endpoint, EndpointConfig, Identity, NodeName};
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt};
-use rafted_value::{
-    ClientSession, Clock, ClusterTag, GroupClient, GroupConfig, QuicTransport, Replica, Route, Store, SystemClock,
-    UntypedReplica, Value, decode_answer, decode_reply, encode_command, encode_query,
-};
+use rafted_value::encoded::{decode_answer, decode_reply, encode_command, encode_query};
+use rafted_value::hosting::UntypedReplica;
+use rafted_value::requests::ClientSession;
+use rafted_value::routing::{ClusterTag, GroupClient, QuicTransport, Route};
+use rafted_value::{Clock, GroupConfig, Replica, Store, SystemClock, Value};
 use serde_json::json;
 
 use super::{Client, PeerOptions, Protocol, input, now_us, work};

@@ -15,9 +15,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::{StreamExt, TryStreamExt};
 use raft_kv::{HashRange, KeyedValue, Outcome, Precondition, Run, Shard, ShardCommand, ShardId, ShardReply, Step};
-use rafted_value::{
-    ClientSession, Clock, GroupClient, Replica, SystemClock, UntypedReplica, decode_reply, encode_command,
-};
+use rafted_value::encoded::{decode_reply, encode_command};
+use rafted_value::hosting::UntypedReplica;
+use rafted_value::requests::ClientSession;
+use rafted_value::routing::GroupClient;
+use rafted_value::{Clock, Replica, SystemClock};
 use serde_json::json;
 use tokio::sync::watch;
 

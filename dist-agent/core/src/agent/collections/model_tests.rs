@@ -11,9 +11,8 @@ use raft_kv::{
     Cursor, Frozen, HashRange, Once, Phase, Precondition, Run, ShardAnswer, ShardCommand, ShardId, ShardQuery,
     ShardReply, Step, StepTaken, Transfer,
 };
-use rafted_value::{
-    Context, DeciderHarness, Decision, HarnessCommand, HarnessRound, LogTime, Value, decode, encode_to_vec,
-};
+use rafted_value::harness::{DeciderHarness, HarnessCommand, HarnessRound};
+use rafted_value::{Context, Decision, LogTime, Value, decode, encode_to_vec};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use self::store::{Operation, Store, StoreCommand, StoreReply};

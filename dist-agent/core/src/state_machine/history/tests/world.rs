@@ -8,9 +8,8 @@ use raft_kv::{
     Cursor, Frozen, HashRange, HistoryAnswer, HistoryQuery, KeepHistory, KeyHash, Once, Phase, Precondition, RowBatch,
     Run, ShardAnswer, ShardCommand, ShardId, ShardQuery, ShardReply, Step, StepTaken, Transfer,
 };
-use rafted_value::{
-    Context, DeciderHarness, Decision, Forms, HarnessCommand, HarnessRound, LogTime, Value, decode, encode_to_vec,
-};
+use rafted_value::harness::{DeciderHarness, HarnessCommand, HarnessRound};
+use rafted_value::{Context, Decision, Forms, LogTime, Value, decode, encode_to_vec};
 
 use crate::Agent;
 use crate::released::command::AgentCommand;
