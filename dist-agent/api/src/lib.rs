@@ -12,7 +12,8 @@ mod route;
 #[cfg(feature = "json")]
 pub mod bodies;
 pub mod headers;
-mod timestamp;
+#[cfg(feature = "time")]
+pub mod time;
 mod location;
 pub mod conversion;
 mod refusal;
@@ -20,7 +21,7 @@ mod code;
 mod role;
 
 pub use crate::location::{Location, without_secrets};
-pub use crate::{code::Code, refusal::RefusalReason, role::Role, timestamp::rfc3339};
+pub use crate::{code::Code, refusal::RefusalReason, role::Role};
 #[cfg(feature = "json")]
 pub use crate::{
     openapi::{openapi, portable_schema},

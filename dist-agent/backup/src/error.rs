@@ -2,10 +2,9 @@
 
 use std::fmt::Display;
 use std::path::Path;
-use std::time::{Duration, UNIX_EPOCH};
 
+use dist_agent_api::Code;
 use dist_agent_api::bodies::Detail;
-use dist_agent_api::{Code, rfc3339};
 use dist_agent_core::node_support::text_file::FileError;
 
 #[derive(Debug, thiserror::Error)]
@@ -70,11 +69,6 @@ impl Error {
 
 pub fn file_error(path: &Path, reason: &dyn Display) -> Error {
     FileError::new(path, reason).into()
-}
-
-/// Formats a time that is given in ms since 1970.
-pub fn time_text(millis: u64) -> String {
-    rfc3339(UNIX_EPOCH.checked_add(Duration::from_millis(millis)).unwrap_or(UNIX_EPOCH))
 }
 
 #[cfg(test)]

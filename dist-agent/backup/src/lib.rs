@@ -31,4 +31,4 @@ mod error;
 mod damage;
 
 pub use self::counts::Counts;
-pub use self::error::{Error, file_error, time_text};
+pub use self::error::{Error, file_error};

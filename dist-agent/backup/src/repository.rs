@@ -28,6 +28,8 @@ mod name;
 
 use std::time::Duration;
 
+use dist_agent_api::time::time_text;
+
 pub use self::adding::{Added, Origin, TakeOver, Wanted, add};
 pub use self::catalogue::Catalogue;
 pub use self::checking::verify;
@@ -36,7 +38,6 @@ pub use self::name::{DATA, Name};
 pub use self::removal::{Remover, Retention};
 use crate::Error;
 use crate::store::Store;
-use crate::time_text;
 
 const DAY: Duration = Duration::from_secs(86_400);
 

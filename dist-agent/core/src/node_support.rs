@@ -9,7 +9,6 @@ pub mod salvage;
 pub mod backup;
 pub mod text_file;
 pub mod duration;
-pub mod time;
 pub mod stored_reply;
 pub mod rate;
 pub mod size;

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use dist_agent_api::time::{duration_in_words, time_text};
 use dist_agent_backup::nodes::Nodes;
 use dist_agent_backup::repository::{self, Added, Catalogue, Manifest, Name, Remover, Retention, Summary};
 use dist_agent_backup::repository::{TakeOver, Wanted, failed};
+use dist_agent_backup::saving;
 use dist_agent_backup::store::{self, Store};
-use dist_agent_backup::{saving, time_text};
 use dist_agent_core::agents::data_limit::Size;
-use dist_agent_core::node_support::time::duration_in_words;
 use dist_agent_dev::signals;
 use dist_agent_dev::table::for_terminal;
 use serde_json::{Value, json};

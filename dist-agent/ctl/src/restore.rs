@@ -7,11 +7,12 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use dist_agent_api::bodies::{EndRestore, HandleRestored, RestoreState};
+use dist_agent_api::time::time_text;
 use dist_agent_backup::file::BackupFile;
 use dist_agent_backup::nodes::{Nodes, Reply, Request};
 use dist_agent_backup::restore::point::{self, Selection};
 use dist_agent_backup::restore::{self, Only, Options, Report, offline};
-use dist_agent_backup::{Error, file_error, store, time_text};
+use dist_agent_backup::{Error, file_error, store};
 use dist_agent_core::state_machine::registry::Registry;
 use dist_agent_dev::signals;
 use serde_json::json;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dist_agent_api::bodies::WorkerRow;
-use dist_agent_api::rfc3339;
+use dist_agent_api::time::rfc3339;
 use dist_agent_core::id::IdError;
 use dist_agent_core::state_store::AgentStateStore;
 use fleet_workers::monitoring::{GroupOverview, RegistryOverview};

@@ -3,6 +3,8 @@
 use std::io;
 use std::time::{Duration, Instant};
 
+use dist_agent_api::time::time_text;
+
 use super::catalogue::Catalogue;
 use super::checking::{intact_chain, listing, mark};
 use super::failed;
@@ -11,7 +13,6 @@ use super::name::{Entry, Name};
 use crate::Error;
 use crate::points::{self, Blocks, PointError};
 use crate::store::Store;
-use crate::time_text;
 
 /// The maximum number of attempts at one point. A lost checkpoint, a damaged base or a concurrent run needs a new one.
 const MAX_ATTEMPTS: u32 = 3;

@@ -4,13 +4,13 @@
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use dist_agent_api::time::{read_time, time_text};
 use dist_agent_core::node_support::backup::Block;
-use dist_agent_core::node_support::time::read_time;
 
 use crate::file::{BackupFile, Meter};
 use crate::repository::{self, Choice, Manifest};
 use crate::store::{self, Store};
-use crate::{Error, file_error, points, time_text};
+use crate::{Error, file_error, points};
 
 const START_AGAIN: &str = "To restore another point, begin again with empty nodes. Or run `ctl restore --end`, which \
     keeps the data so far, and lets clients write";
@@ -75,7 +75,7 @@ fn choice(wanted: Selection<'_>, begun: Option<u64>, now: SystemTime) -> Result<
         (None, Some(given)) => {
             let time = read_time(given, now).map_err(Error::Input)?;
             let is_relative = read_time(given, UNIX_EPOCH) != Ok(time);
-            Choice::Before(time.as_millis().min(begun.filter(|_| is_relative).unwrap_or(u64::MAX)))
+            Choice::Before(time.min(begun.filter(|_| is_relative).unwrap_or(u64::MAX)))
         }
     })
 }

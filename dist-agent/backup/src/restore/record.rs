@@ -3,11 +3,11 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use dist_agent_core::node_support::time::read_time;
+use dist_agent_api::time::{read_time, time_text};
 
 use super::only::Only;
+use crate::Error;
 use crate::nodes::{Nodes, Reply, Request, unexpected};
-use crate::{Error, time_text};
 
 /// In the name of a restore, these words precede the moment of its backup.
 const OF_MOMENT: &str = "the backup of ";
@@ -22,7 +22,7 @@ pub fn unfinished(nodes: &dyn Nodes, only: &Only, timeout: Duration) -> Result<V
     let Reply::Texts(names) = nodes.ask(&Request::UnfinishedRestores, timeout)? else { return Err(unexpected()) };
     let prefix = part_name(only) + OF_MOMENT;
     let times = names.iter().filter_map(|name| read_time(name.strip_prefix(&prefix)?, UNIX_EPOCH).ok());
-    Ok(times.map(|time| time.as_millis()).collect())
+    Ok(times.collect())
 }
 
 fn part_name(only: &Only) -> String {

@@ -11,7 +11,7 @@
 //! Remembered replies cannot be converted: each has a hash of its command in the oldest version, but not the command.
 //! That also holds for a reply in the newest version. So all are counted once, and their last expiry is recorded.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use dist_agent_api::conversion::{Conversion, Convert, OldCount, PendingAgent};
 use futures_util::future::join_all;
@@ -272,7 +272,7 @@ impl Step<'_> {
         ];
         Ok(Vec::from_iter(kinds.into_iter().filter_map(|(kind, until, loss)| {
             let until = until.filter(|until| *until > now)?;
-            let until = dist_agent_api::rfc3339(UNIX_EPOCH + Duration::from_millis(until.as_millis()));
+            let until = dist_agent_api::time::rfc3339(until);
             Some(format!("{kind} may have old versions until {until}. Wait, or give them up with --force: {loss}"))
         })))
     }

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use super::time::{span, split_while};
+use dist_agent_api::time::{span, split_while};
+
 use crate::agents::history::MAX_KEPT_FOR;
 
 /// The word that switches a history off.

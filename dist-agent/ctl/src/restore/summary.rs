@@ -1,8 +1,9 @@
 //! Words the result of a restore.
 
 use dist_agent_api::bodies::RestoreState;
+use dist_agent_api::time::time_text;
+use dist_agent_backup::Counts;
 use dist_agent_backup::restore::{Effects, Ending, Only, Report};
-use dist_agent_backup::{Counts, time_text};
 use serde_json::json;
 
 use crate::{Answer, CtlError};

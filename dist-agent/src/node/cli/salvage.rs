@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use dist_agent_api::time::rfc3339;
 use dist_agent_core::node_support::backup::{BLOCK_HEAD_BYTES, Block, Sealer};
 use dist_agent_core::node_support::own_name::own_name;
 use dist_agent_core::node_support::quota_limits::SavedQuota;
 use dist_agent_core::node_support::salvage::{Output, Totals, save};
-use dist_agent_core::node_support::time::time_text;
 use dist_agent_core::quotas::client::Quota;
 use dist_agent_core::state_machine::registry::Registry;
 use dist_agent_core::stored::message::AGENTS_KEYSPACE;
@@ -64,7 +64,7 @@ fn report_damage(salvage: &Salvage) {
 }
 
 fn report(salvage: &Salvage, &Totals { agents, keys, unreadable, dead_letters }: &Totals, out: &Path) -> ExitCode {
-    let (time, losses) = (time_text(salvage.latest_time()), salvage.losses());
+    let (time, losses) = (rfc3339(salvage.latest_time()), salvage.losses());
     eprintln!("{agents} agents and {keys} keys are in {}; the latest command is from {time}", out.display());
     if dead_letters > 0 {
         eprintln!("{dead_letters} commands between agents were under way, and are now dead letters");

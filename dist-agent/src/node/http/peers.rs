@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use dist_agent_api::bodies::{FailureGroup, Problem, RangeRow, Sample};
+use dist_agent_api::time::rfc3339;
 use dist_agent_core::agents::client_counts;
 use dist_agent_core::agents::request_counts::TypeTotals;
-use dist_agent_core::node_support::time::time_text;
 use dist_agent_core::state_machine::local_state::failures::{Failure, Group};
 use futures_util::future::join_all;
 use raft_fleet::Fleet;
@@ -248,7 +248,7 @@ fn failure_group(Group { cause, count, first, latest }: Group) -> Option<Failure
     let agents = Vec::from_iter(latest.iter().map(|failure| failure.agent.clone()));
     let Failure { kind, method, message, traceback, last, .. } = latest.into_iter().next()?;
     let [method, traceback] = [method, traceback].map(|text| Some(text).filter(|text| !text.is_empty()));
-    let (id, kind, [first, last]) = (format!("{cause:016x}"), kind.to_owned(), [first, last].map(time_text));
+    let (id, kind, [first, last]) = (format!("{cause:016x}"), kind.to_owned(), [first, last].map(rfc3339));
     Some(FailureGroup { id, kind, method, message, traceback, count, first, last, agents, nodes: Vec::new() })
 }
 

@@ -17,7 +17,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use dist_agent_api::bodies::{Problem, Severity};
-use dist_agent_api::rfc3339;
+use dist_agent_api::time::rfc3339;
 use dist_agent_core::agents::data_limit::{FullNode, Size, full_nodes};
 use dist_agent_core::agents::nodes::modules_of;
 use dist_agent_core::agents::usage_reporter::FailingReports;
@@ -187,7 +187,7 @@ fn with_command(found: rafted_value::Problem) -> Problem {
     }
     let problem =
         Problem::new(if is_critical { Severity::Critical } else { Severity::Warning }, code, &subject, message);
-    let problem = Problem { since: since.map(|since| rfc3339(since.into())), ..problem };
+    let problem = Problem { since: since.map(rfc3339), ..problem };
     let command = match remedy {
         Some("recover_cluster") => "recover-cluster --help".to_owned(),
         Some("recovery_plan") => "ctl recover --plan".to_owned(),

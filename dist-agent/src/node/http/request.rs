@@ -12,6 +12,7 @@ use axum::http::{HeaderMap, HeaderName, header};
 use bytes::{Bytes, BytesMut};
 use dist_agent_api::bodies::{MAX_BODY_BYTES, MAX_PAGE, PageQuery};
 use dist_agent_api::headers::{HIGHEST_MAX_AGE, Header};
+use dist_agent_api::time::read_time;
 use dist_agent_api::{Code, Role};
 use dist_agent_core::caller::Caller;
 use dist_agent_core::config::DEFAULT_TIMEOUT;
@@ -20,7 +21,6 @@ use dist_agent_core::id::{AgentId, IdError};
 use dist_agent_core::node_support::compressed::{self, Compressed};
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::node_support::rate;
-use dist_agent_core::node_support::time::read_time;
 use futures_util::StreamExt as _;
 use quota::Rate;
 use raft_kv::limits::{MAX_KEPT_FOR, MIN_KEPT_FOR, REPLIES_KEPT_FOR};
@@ -345,7 +345,7 @@ pub(crate) fn from_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError>
 
 /// Reads a time. This node's clock decides what `10m ago` means.
 pub(crate) fn time(given: &str) -> Result<LogTime, ApiError> {
-    read_time(given, SystemTime::now()).map_err(ApiError::invalid)
+    read_time(given, SystemTime::now()).map(LogTime::from_millis).map_err(ApiError::invalid)
 }
 
 /// The query parameters that select a page of a list.

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use dist_agent_api::time::rfc3339;
 use dist_agent_core::agents::Agents;
 use dist_agent_core::agents::nodes::modules_of;
-use dist_agent_core::node_support::time::time_text;
 use raft_fleet::Fleet;
 use raft_fleet::disaster_recovery::ReplicaProblem;
 use raft_fleet::info::{GroupInfo, NodeInfo};
@@ -80,17 +80,17 @@ impl Serving {
                 state: node.state.label().into(),
                 http: node.attributes.get(HTTP_ATTRIBUTE).cloned().unwrap_or_default(),
                 left: node.drain.map(|drain| drain.replicas),
-                since: time_text(node.since),
+                since: rfc3339(node.since),
                 version: node.attributes.get(VERSION_ATTRIBUTE).cloned(),
                 commit: node.attributes.get(COMMIT_ATTRIBUTE).cloned(),
-                started_at: started.map(LogTime::from_millis).map(time_text),
+                started_at: started.map(LogTime::from_millis).map(rfc3339),
                 modules: modules_of(&node).into_iter().map(|(name, version)| (name.to_owned(), version)).collect(),
                 replicas: count(&|group| group.members.contains(&node.name)),
                 leads: count(&|group| group.leader.as_ref().is_some_and(|leader| leader.as_str() == node.name)),
                 drain: node.drain.map(|drain| DrainRow {
                     replicas: drain.replicas,
                     leaderships: drain.leaderships,
-                    since: time_text(drain.since),
+                    since: rfc3339(drain.since),
                 }),
                 name: node.name,
                 zone: node.zone,

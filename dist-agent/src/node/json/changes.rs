@@ -7,10 +7,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use dist_agent_api::bodies::{
     ChangeRow, ChangedCollection, ChangedRow, ChangedTimer, ExactJson, RawJson, RewindPlan, SentEffectRow,
 };
+use dist_agent_api::time::rfc3339;
 use dist_agent_core::agent::methods::description::Collection;
 use dist_agent_core::agents::history::{Change, Plan};
 use dist_agent_core::caller::Caller;
-use dist_agent_core::node_support::time::time_text;
 use dist_agent_core::stored::history::{Cause, Encoded, RowChange, SentEffect, TimerChange};
 use dist_agent_core::stored::state::StoredState;
 use serde::Serialize;
@@ -60,9 +60,9 @@ impl<'a> ChangeWriter<'a> {
         let rows = Vec::from_iter(change.rows.iter().filter_map(|row| self.row(row)));
         ChangeRow {
             id: change.id,
-            time: time_text(change.time),
+            time: rfc3339(change.time),
             cause: cause_name(change.cause).to_owned(),
-            to: if let Cause::Rewind(to) = change.cause { Some(time_text(to)) } else { None },
+            to: if let Cause::Rewind(to) = change.cause { Some(rfc3339(to)) } else { None },
             caller: (change.caller != Caller::Unknown).then(|| change.caller.to_string()),
             method: change.command.as_ref().and_then(|command| self.method(command)),
             command: self.command("command", module, change.command.as_ref()),
@@ -118,7 +118,7 @@ impl<'a> ChangeWriter<'a> {
 
     fn timer(&mut self, TimerChange { name, before, after, .. }: &TimerChange) -> ChangedTimer {
         let name = if name.is_empty() || self.may_show(self.module) { name } else { HIDDEN_NAME };
-        ChangedTimer { name: name.to_owned(), before: before.map(time_text), after: after.map(time_text) }
+        ChangedTimer { name: name.to_owned(), before: before.map(rfc3339), after: after.map(rfc3339) }
     }
 
     fn sizes(&self, (stored_name, before, after): &(String, u64, u64)) -> ChangedCollection {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, SystemTime};
 
-use dist_agent_core::node_support::time::read_time;
+use dist_agent_api::time::read_time;
 use serde_json::{Value, json};
 
 use super::repository::Repository;
@@ -96,7 +96,8 @@ fn work(clients: &[Client], clerk: usize, steps: &AtomicUsize, is_over: &AtomicB
 }
 
 fn moment(point: &Value) -> SystemTime {
-    read_time(point["moment"].as_str().unwrap(), SystemTime::now()).unwrap().into()
+    let millis = read_time(point["moment"].as_str().unwrap(), SystemTime::now()).unwrap();
+    SystemTime::UNIX_EPOCH + Duration::from_millis(millis)
 }
 
 /// Waits for a point whose moment is later than this call.

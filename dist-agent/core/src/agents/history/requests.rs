@@ -1,7 +1,8 @@
 //! The requests that read histories, and rewind or erase agents.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
+use dist_agent_api::time::rfc3339;
 use raft_kv::{fingerprint, first_version_after, time_of_version};
 use rafted_value::{Backoff, LogTime, deadline_in, decode, encode_to_vec};
 use tokio::time::Instant;
@@ -134,7 +135,7 @@ impl Agents {
                 AgentReply::Refused(Refusal::Rewinding) => return Ok(Rewound::Changed),
                 AgentReply::Refused(Refusal::TooLate) => {
                     let reason = "has left the history during the rewind, so the agent is unchanged: give a later time";
-                    return Err(malformed(id, format!("{} {reason}", text(to))));
+                    return Err(malformed(id, format!("{} {reason}", rfc3339(to))));
                 }
                 reply => return Err(self.refusal(id, reply)),
             }
@@ -218,7 +219,7 @@ impl Agents {
             && plan.changes > 0
             && of.to.as_millis() < retired.oldest_at
         {
-            let earliest = text(LogTime::from_millis(retired.oldest_at));
+            let earliest = rfc3339(LogTime::from_millis(retired.oldest_at));
             let reason = format!(
                 "{id} may then have had versions before {oldest}, which the program has retired: give a time from \
                  {earliest} on, or start the program that still has the attributes"
@@ -294,16 +295,12 @@ fn check_time(module: &str, to: LogTime, earliest: Option<LogTime>, now: LogTime
     let reason = match earliest {
         None => format!("it keeps no history: switch it on for future changes with `ctl history keep {module} 30d`"),
         Some(earliest) if to < earliest => {
-            format!("{} is outside the history: the earliest possible time is {}", text(to), text(earliest))
+            format!("{} is outside the history: the earliest possible time is {}", rfc3339(to), rfc3339(earliest))
         }
         Some(earliest) if to > now.saturating_add(MAX_CLOCK_SKEW) => {
-            format!("{} is in the future: give a time from {} to {}", text(to), text(earliest), text(now))
+            format!("{} is in the future: give a time from {} to {}", rfc3339(to), rfc3339(earliest), rfc3339(now))
         }
         Some(_) => return Ok(()),
     };
     Err(invalid(module, reason))
-}
-
-fn text(time: LogTime) -> String {
-    dist_agent_api::rfc3339(UNIX_EPOCH + Duration::from_millis(time.as_millis()))
 }

@@ -5,8 +5,8 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{FailedPurge, ForceQuery, Purge, Purged};
+use dist_agent_api::time::rfc3339;
 use dist_agent_core::node_support::http_error::ApiError;
-use dist_agent_core::node_support::time::time_text;
 use raft_fleet::PurgeReport;
 
 use super::{Shared, check_deletable, check_force};
@@ -54,5 +54,5 @@ pub(in crate::node::http) async fn purge(
     let PurgeReport { since, done, running, down, failed, .. } =
         report.map_err(|error| ApiError::new(Code::NotReady, error.to_string()))?;
     let failed = failed.into_iter().map(|(node, reason)| FailedPurge { node, reason }).collect();
-    Answer::json(&Purged { since: time_text(since), done, running, down, failed })
+    Answer::json(&Purged { since: rfc3339(since), done, running, down, failed })
 }

@@ -15,11 +15,11 @@ use dist_agent_api::bodies::{
     HistoryUsageQuery, KeepHistory, KeepHistoryQuery, PageQuery, Rewind, RewindOutcome, RewindPlan, RewindQuery,
     RewindResult,
 };
+use dist_agent_api::time::{duration_text, rfc3339};
 use dist_agent_core::agents::history::{ALL_MODULES, Change, MAX_PAGE, Plan, Setting};
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::duration::{OFF, history_duration};
 use dist_agent_core::node_support::http_error::ApiError;
-use dist_agent_core::node_support::time::{duration_text, time_text};
 use dist_agent_core::stored::history::{Cause, Rewound};
 use raft_kv::run_blocking;
 use rafted_value::LogTime;
@@ -47,7 +47,7 @@ pub(in crate::node::http) async fn settings(
     let row = |Setting { module, keep, earliest, .. }| HistorySetting {
         module,
         keep: if keep.is_zero() { OFF.to_owned() } else { duration_text(keep) },
-        earliest: earliest.map(time_text),
+        earliest: earliest.map(rfc3339),
     };
     Answer::json(&HistorySettings { modules: settings.into_iter().map(row).collect() })
 }
@@ -107,7 +107,7 @@ pub(in crate::node::http) async fn read(
         Answer::json(&HistoryPage {
             changes: page.changes.iter().map(|change| writer.change(change)).collect(),
             next: page.next.map(|id| id.to_string()),
-            earliest: page.earliest.map(time_text),
+            earliest: page.earliest.map(rfc3339),
         })
     };
     run_blocking(convert).await
@@ -125,7 +125,7 @@ pub(in crate::node::http) async fn changed(
         asked.cursor.map(|cursor| URL_SAFE_NO_PAD.decode(cursor)).transpose().map_err(|_| ApiError::wrong_cursor())?;
     let (ids, next) = serving.agents.changed_since(&quota, &module, since, cursor, limit, options.timeout()).await?;
     let keys = ids.iter().map(|id| id.key().to_owned()).collect();
-    Answer::json(&ChangedAgents { keys, next: next.map(|next| URL_SAFE_NO_PAD.encode(next)), since: time_text(since) })
+    Answer::json(&ChangedAgents { keys, next: next.map(|next| URL_SAFE_NO_PAD.encode(next)), since: rfc3339(since) })
 }
 
 pub(in crate::node::http) async fn plan(
@@ -145,7 +145,7 @@ pub(in crate::node::http) async fn plan(
     let refire_timers = Some(refires);
     let convert = move || {
         let plan = ChangeWriter::new(&shared.codecs, id.module()).plan(&plan);
-        Answer::json(&RewindPlan { to: time_text(to), key: id.key().to_owned(), refire_timers, timer_note, ..plan })
+        Answer::json(&RewindPlan { to: rfc3339(to), key: id.key().to_owned(), refire_timers, timer_note, ..plan })
     };
     run_blocking(convert).await
 }
@@ -234,7 +234,7 @@ async fn is_selected(
         let page = shared.serving()?.agents.history(id, before, DEFAULT_CHANGES, options.timeout()).await?;
         (found, before) = (page.changes.iter().try_for_each(&mut examine), page.next);
     }
-    match (found, unreadable.map(time_text)) {
+    match (found, unreadable.map(rfc3339)) {
         (ControlFlow::Break(true), _) => Ok(true),
         (_, None) => Ok(false),
         (_, Some(time)) => Err(ApiError::new(
@@ -269,7 +269,7 @@ pub(in crate::node::http) async fn rewind(
         // The rewind has happened, so a failure of this read must not fail the request.
         let page = serving.agents.history(&id, None, CHANGES_AFTER_REWIND, options.timeout()).await.unwrap_or_default();
         let rewind = page.changes.iter().rfind(|change| change.id > newest && change.cause == Cause::Rewind(to));
-        undo_to = rewind.map(|change| time_text(LogTime::from_millis(change.time.as_millis().saturating_sub(1))));
+        undo_to = rewind.map(|change| rfc3339(LogTime::from_millis(change.time.as_millis().saturating_sub(1))));
     }
     Answer::json(&RewindResult { outcome, undo_to })
 }

@@ -5,10 +5,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{CollectionSize, ExactJson, Row, RowPage, RowPageQuery, StoredAgent, StoredAgentQuery};
+use dist_agent_api::time::rfc3339;
 use dist_agent_core::agent::methods::description::Collection;
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::http_error::ApiError;
-use dist_agent_core::node_support::time::time_text;
 use dist_agent_core::stored::message::{AGENTS_KEYSPACE, RowsQuery};
 use dist_agent_core::stored::state::StoredState;
 use raft_kv::time_of_version;
@@ -40,8 +40,8 @@ pub(in crate::node::http) async fn inspect(
         active: found.state.is_some(),
         bytes: found.state.as_ref().map_or(0, |(_, state)| state.len()),
         version: found.version,
-        changed_at: found.version.map(|version| time_text(time_of_version(version))),
-        next_timeout: found.due.map(time_text),
+        changed_at: found.version.map(|version| rfc3339(time_of_version(version))),
+        next_timeout: found.due.map(rfc3339),
         effects_waiting: found.effects_waiting,
         dead_letters: found.dead_letters,
         group: group.as_deref().map(str::to_owned),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
 use dist_agent_api::bodies::EventBody;
-use dist_agent_api::rfc3339;
+use dist_agent_api::time::rfc3339;
 use raft_fleet::info::{GroupInfo, NodeInfo, NodeState};
 use raft_kv::{KeyHash, KnownShards};
 use serde::Serialize;

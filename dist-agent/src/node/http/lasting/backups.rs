@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use dist_agent_api::Location;
 use dist_agent_api::bodies::{BackupSchedule, BackupStatus, LastBackup, Problem, Severity};
-use dist_agent_api::rfc3339;
+use dist_agent_api::time::time_text;
 use dist_agent_core::quotas::state::{Backups, Schedule, StoredBackup};
 use dist_agent_dev::table::uptime;
 use rafted_value::LogTime;
@@ -70,8 +70,4 @@ fn not_removed(schedule: &Schedule) -> Problem {
          months"
     );
     Problem::new(Severity::Warning, "backup_not_removed", target, message)
-}
-
-fn time_text(millis: u64) -> String {
-    rfc3339(LogTime::from_millis(millis).into())
 }
