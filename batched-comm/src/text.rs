@@ -5,9 +5,7 @@ use std::borrow::Cow;
 use std::path::Path;
 use std::{fs, io};
 
-const UTF_8: &[u8] = &[0xef, 0xbb, 0xbf];
-const UTF_16_LE: &[u8] = &[0xff, 0xfe];
-const UTF_16_BE: &[u8] = &[0xfe, 0xff];
+use encoding_rs::{Encoding, UTF_8};
 
 /// The encoding of the text is not supported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -19,21 +17,10 @@ pub struct NotText;
 /// # Errors
 /// If the text is neither UTF-8, nor UTF-16 with a byte-order mark.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
-    let text = if let Some(rest) = bytes.strip_prefix(UTF_16_LE) {
-        from_utf16(rest, u16::from_le_bytes)?
-    } else if let Some(rest) = bytes.strip_prefix(UTF_16_BE) {
-        from_utf16(rest, u16::from_be_bytes)?
-    } else {
-        std::str::from_utf8(bytes.strip_prefix(UTF_8).unwrap_or(bytes)).map_err(|_| NotText)?.into()
-    };
+    let (encoding, mark_bytes) = Encoding::for_bom(bytes).unwrap_or((UTF_8, 0));
+    let text = encoding.decode_without_bom_handling_and_without_replacement(&bytes[mark_bytes..]);
     // Reject NUL characters: they indicate UTF-32, or UTF-16 without a byte-order mark.
-    if text.contains('\0') { Err(NotText) } else { Ok(text) }
-}
-
-fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, NotText> {
-    let (units, rest) = bytes.as_chunks::<2>();
-    let text = String::from_utf16(&units.iter().copied().map(unit).collect::<Vec<_>>());
-    text.ok().filter(|_| rest.is_empty()).map(Cow::Owned).ok_or(NotText)
+    text.filter(|text| !text.contains('\0')).ok_or(NotText)
 }
 
 /// Reads a text file.
@@ -57,9 +44,9 @@ mod tests {
         };
         let saved = [
             text.into(),
-            [UTF_8, text.as_bytes()].concat(),
-            utf_16(UTF_16_LE, u16::to_le_bytes),
-            utf_16(UTF_16_BE, u16::to_be_bytes),
+            format!("\u{feff}{text}").into_bytes(),
+            utf_16(b"\xff\xfe", u16::to_le_bytes),
+            utf_16(b"\xfe\xff", u16::to_be_bytes),
         ];
         for bytes in &saved {
             assert_eq!(decode(bytes).as_deref(), Ok(text), "{bytes:?}");

@@ -9,13 +9,9 @@
 //! All numbers are little-endian. [`BlockWriter`] puts two numbers into the last block: the length of all earlier
 //! bytes, and a checksum of all earlier block headers. They reveal blocks that were lost, repeated or swapped.
 
-pub mod compressed;
-
 use std::io;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-
-use self::compressed::Compressed;
 
 /// The length of a block header, which contains the block's length and checksum.
 pub const BLOCK_HEAD_BYTES: usize = 8;
@@ -40,18 +36,6 @@ pub enum FileError {
         expected: &'static str,
         /// The beginning of the file.
         found: String,
-    },
-    /// The file must be unpacked first.
-    #[error(transparent)]
-    Compressed(#[from] Compressed),
-    /// A program has treated the file as text.
-    #[error(
-        "it is damaged, because it was converted as text, which has changed its {changed}: copy the original in binary \
-         mode, or write the backup directly to a file"
-    )]
-    Converted {
-        /// The property that has changed.
-        changed: &'static str,
     },
     /// A newer program wrote the file.
     #[error(
@@ -126,31 +110,15 @@ impl Format {
 
     /// Checks a file header.
     pub fn check_head(&self, head: &[u8]) -> Result<(), FileError> {
-        compressed::refuse(head)?;
         let version = head.strip_prefix(self.magic.as_bytes()).and_then(|version| version.try_into().ok());
-        match (version.map(u32::from_le_bytes), self.converted(head)) {
-            (Some(found), _) if found == self.version => Ok(()),
-            (Some(found), _) => Err(FileError::OtherVersion { found, supported: self.version }),
-            (None, Some(changed)) => Err(FileError::Converted { changed }),
-            (None, None) => {
-                let found = String::from_utf8_lossy(head).lines().next().unwrap_or_default().to_owned();
+        match version.map(u32::from_le_bytes) {
+            Some(found) if found == self.version => Ok(()),
+            Some(found) => Err(FileError::OtherVersion { found, supported: self.version }),
+            None => {
+                let found = String::from_utf8_lossy(head).split('\n').next().unwrap_or_default().to_owned();
                 Err(FileError::OtherKind { expected: self.magic.trim_end(), found })
             }
         }
-    }
-
-    /// If `head` begins a file that was converted as text, returns the property that the conversion has changed.
-    fn converted(&self, head: &[u8]) -> Option<&'static str> {
-        let name = self.magic.trim_end().as_bytes();
-        if head.strip_prefix(name).is_some_and(|rest| rest.starts_with(b"\r")) {
-            return Some("line ends");
-        }
-        let ([0xff, 0xfe, text @ ..] | [0xfe, 0xff, text @ ..] | [0xef, 0xbb, 0xbf, text @ ..]) = head else {
-            return None;
-        };
-        // In UTF-16, the header has room only for half of the name.
-        let letters: Vec<u8> = text.iter().copied().filter(|byte| *byte != 0).collect();
-        letters.starts_with(&name[..name.len() / 2]).then_some("encoding")
     }
 }
 

@@ -9,24 +9,12 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, IsTerminal as _, Read, Seek as _};
 use std::path::{Path, PathBuf};
 
-use dist_agent_core::node_support::backup::{self, BLOCK_HEAD_BYTES, Block, HEAD_BYTES, SealCheck};
+use dist_agent_core::node_support::backup::{self, BLOCK_HEAD_BYTES, Block, FormatError, HEAD_BYTES, SealCheck};
 use dist_agent_core::node_support::location;
 use flate2::read::MultiGzDecoder;
 
 use self::temporary::Temporary;
 use crate::{Error, file_error};
-
-/// A format is recognized by this many bytes.
-const START_BYTES: u64 = 512;
-
-/// Formats that [`backup::check_head`] does not name: the offset of a mark, the mark, and the error.
-const OTHER_FORMATS: [(usize, &[u8], &str); 5] = [
-    (257, b"ustar", "it is a tar archive: unpack it with `tar -xOf`"),
-    (0, b"\x04\x22\x4d\x18", "it is compressed with lz4: unpack it with lz4cat"),
-    (0, b"age-encryption.org/", "it is encrypted with age: decrypt it with `age -d`"),
-    (0, b"-----BEGIN PGP", "it is encrypted with PGP: decrypt it with `gpg -d`"),
-    (0, b"Salted__", "it is encrypted with OpenSSL: decrypt it with `openssl enc -d`"),
-];
 
 /// The highest value of `zstd --long`. Only a file that was written with it needs that much memory.
 const MAX_WINDOW_LOG: u32 = if usize::BITS < 64 { 30 } else { 31 };
@@ -133,7 +121,7 @@ pub(crate) fn read(name: &Path, input: &mut dyn Read, take: Take<'_>) -> Result<
     };
     let start = read_start(&mut input).map_err(|error| unreadable(0, error))?;
     check_start(&start).map_err(|reason| refuse(&reason))?;
-    let (mut input, mut at) = (BufReader::new(Read::chain(&start[HEAD_BYTES..], input)), HEAD_BYTES as u64);
+    let (mut input, mut at) = (BufReader::new(input), HEAD_BYTES as u64);
     let (mut seals, mut seal_bytes) = (SealCheck::default(), 0);
     loop {
         let mut head = [0; BLOCK_HEAD_BYTES];
@@ -180,19 +168,18 @@ fn unpacked(input: &mut dyn Read) -> io::Result<(Box<dyn Read + '_>, &'static st
 
 fn read_start(input: &mut dyn Read) -> io::Result<Vec<u8>> {
     let mut start = Vec::new();
-    Read::take(input, START_BYTES).read_to_end(&mut start)?;
+    Read::take(input, HEAD_BYTES as u64).read_to_end(&mut start)?;
     Ok(start)
 }
 
 fn check_start(start: &[u8]) -> Result<(), String> {
-    let Err(error) = backup::check_head(&start[..start.len().min(HEAD_BYTES)]) else { return Ok(()) };
-    let other = OTHER_FORMATS.iter().find(|(at, mark, _)| start.get(*at..).is_some_and(|rest| rest.starts_with(mark)));
-    Err(match other {
-        Some((_, _, reason)) => format!("{reason}, and pipe the result into `ctl restore -`"),
-        None if start.is_empty() => {
-            "it is empty, and so not a dist-agent backup: check the command that wrote it".into()
-        }
-        None => error.to_string(),
+    backup::check_head(start).map_err(|error| match error {
+        _ if start.is_empty() => "it is empty, and so not a dist-agent backup: check the command that wrote it".into(),
+        FormatError::OtherKind { .. } => format!(
+            "{error}; give the unchanged file, which may be compressed with gzip or zstd. Unpack or decrypt any other \
+             format, and pipe the result into `ctl restore -`"
+        ),
+        _ => error.to_string(),
     })
 }
 
@@ -250,7 +237,9 @@ mod tests {
             assert!(blocks(&packed.repeat(2)).unwrap_err().contains("a second backup"));
             assert!(blocks(&packed[..packed.len() - 1]).unwrap_err().contains("cut off"));
             assert!(blocks(&pack(&whole[..600])).unwrap_err().contains("cut off"));
-            assert!(blocks(&pack(&[&[0; 257][..], b"ustar"].concat())).unwrap_err().contains("a tar archive"));
+            assert!(
+                blocks(&pack(&[&[0; 257][..], b"ustar"].concat())).unwrap_err().contains("not a dist-agent backup")
+            );
         }
         assert_eq!(blocks(&[b"\x50\x2a\x4d\x18\x01\0\0\0x".to_vec(), with_zstd(&whole)].concat()), Ok(1));
     }
@@ -310,16 +299,16 @@ mod tests {
     }
 
     #[test]
-    fn the_error_for_a_packed_converted_or_appended_backup_names_the_cause() {
+    fn the_error_for_a_packed_converted_or_appended_backup_has_a_remedy() {
         let whole = [backup::head(), Block::End.to_bytes()].concat();
         let utf_16 = [0xff, 0xfe].into_iter().chain(whole.iter().flat_map(|byte| [*byte, 0])).collect();
         let rows = [
-            (b"\xfd7zXZ\0".to_vec(), "unpack it with unxz"),
-            (b"age-encryption.org/v1".to_vec(), "encrypted with age"),
-            (b"PK\x03\x04".to_vec(), "unpack it with unzip"),
-            (b"dist-agent backup\r\n\x01\0\0\0".to_vec(), "changed its line ends"),
-            (utf_16, "changed its encoding"),
-            (["\u{feff}".as_bytes(), &whole].concat(), "changed its encoding"),
+            (b"\xfd7zXZ\0".to_vec(), "compressed with gzip or zstd"),
+            (b"age-encryption.org/v1".to_vec(), "decrypt any other format"),
+            (b"PK\x03\x04".to_vec(), "not a dist-agent backup"),
+            (b"dist-agent backup\r\n\x01\0\0\0".to_vec(), r#"begins with "dist-agent backup\r""#),
+            (utf_16, "give the unchanged file"),
+            (["\u{feff}".as_bytes(), &whole].concat(), "give the unchanged file"),
             (whole.repeat(2), "`head -c 31` and `tail -c +32`"),
         ];
         for (bytes, cause) in rows {

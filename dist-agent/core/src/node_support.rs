@@ -14,5 +14,3 @@ pub mod rate;
 pub mod size;
 pub mod own_name;
 pub mod location;
-
-pub use rafted_value::blocks::compressed;

@@ -1,7 +1,4 @@
 //! Reads the body of a request from the arguments, from a file, or from standard input.
-//!
-//! `ctl` validates JSON before sending it, because `ctl` can explain the likely cause of an error better than a node
-//! can. For instance, a shell may have removed the quotes, or an editor may have replaced them with curly quotes.
 
 use std::fs::File;
 use std::io::{IsTerminal as _, Read};
@@ -10,10 +7,8 @@ use std::path::Path;
 use batched_comm::text;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::MAX_BODY_BYTES;
-use dist_agent_core::node_support::compressed;
 use dist_agent_core::node_support::text_file::FileError;
-use serde::de::IgnoredAny;
-use serde_json::Value;
+use dist_agent_dev::command::json_or_word;
 
 use super::CtlError;
 use crate::arguments::{JsonArgs, ValueArgs};
@@ -28,7 +23,6 @@ pub(super) fn json(given: &JsonArgs) -> Result<Vec<u8>, CtlError> {
         return json_of("the argument", &given.words.join(" "));
     }
     let (source, bytes) = read(given.file.as_deref())?;
-    compressed::refuse(&bytes).map_err(|error| CtlError::Input(format!("{source}: {error}")))?;
     let text = text::decode(&bytes).map_err(|error| CtlError::Input(format!("{source}: {error}")))?;
     json_of(&source, &text).and_then(sendable)
 }
@@ -81,41 +75,13 @@ fn read_to_limit(name: &Path, input: impl Read) -> Result<(String, Vec<u8>), Ctl
 
 /// Checks JSON. `source` names its origin in an error.
 pub(super) fn json_of(source: &str, text: &str) -> Result<Vec<u8>, CtlError> {
-    let text = text.trim();
-    match serde_json::from_str::<IgnoredAny>(text) {
-        Ok(_) => Ok(text.into()),
-        // Quote a bare word. It is probably a JSON string such as `"get"` whose quotes the shell has removed.
-        Err(_) if is_word(text) => Ok(format!("\"{text}\"").into_bytes()),
-        Err(_) if text.is_empty() => Err(CtlError::Input(format!("{source} has no JSON: it is empty"))),
-        Err(error) => {
-            // Parse again as a `Value`, which gives a more precise error than `IgnoredAny`.
-            let error = serde_json::from_str::<Value>(text).err().unwrap_or(error);
-            let cause = cause(text).map_or_else(|| error.to_string(), |cause| format!("{cause} ({error})"));
-            Err(CtlError::Input(format!("{source} is not valid JSON: {cause}")))
-        }
-    }
-}
-
-fn is_word(text: &str) -> bool {
-    let is_letter = |byte: u8| byte.is_ascii_alphabetic() || byte == b'_';
-    text.bytes().next().is_some_and(is_letter) && text.bytes().all(|byte| is_letter(byte) || byte.is_ascii_digit())
-}
-
-/// Guesses why `text` is not valid JSON, and returns a hint for the user.
-pub(super) fn cause(text: &str) -> Option<&'static str> {
-    let has_quotes = text.contains('"');
-    if text.starts_with("```") {
-        Some("remove the lines with ```, which are Markdown and not JSON")
-    } else if text.starts_with("//") || text.starts_with("/*") || text.starts_with('#') {
-        Some("JSON has no comments")
-    } else if text.contains(['“', '”', '„', '‟', '«', '»', '″', '＂']) {
-        Some("it has typographic quotes: use straight ones (\")")
-    } else if !has_quotes && text.contains(['\'', '‘', '’']) {
-        Some("strings and names need double quotes (\"), not single quotes (')")
-    } else if !has_quotes && text.starts_with(['{', '[']) {
-        Some("the shell may have removed its quotes: use single quotes, as in '{\"add\": 1}', or escape each as \\\"")
-    } else {
-        None
+    match json_or_word(text.trim()) {
+        Ok(json) => Ok(json.into_bytes()),
+        Err(_) if text.trim().is_empty() => Err(CtlError::Input(format!("{source} has no JSON: it is empty"))),
+        Err(error) => Err(CtlError::Input(format!(
+            "{source} is not valid JSON: {error}; JSON looks like {{\"add\": 1}}, and the shell needs single \
+             quotes around it"
+        ))),
     }
 }
 
@@ -134,14 +100,14 @@ mod tests {
     }
 
     #[test]
-    fn errors_of_json_name_the_likely_cause() {
+    fn errors_of_json_name_the_fault_and_the_expected_format() {
         let rows = [
             ("", "empty"),
             ("{add: 1}", "shell"),
-            ("{'add': 1}", "not single quotes"),
-            ("{“add”: 1}", "straight"),
-            ("```json\n{\"add\": 1}\n```", "lines with ```"),
-            ("// later\n{\"add\": 1}", "comments"),
+            ("{'add': 1}", "key must be a string"),
+            ("{“add”: 1}", "key must be a string"),
+            ("```json\n{\"add\": 1}\n```", r#"looks like {"add": 1}"#),
+            ("// later\n{\"add\": 1}", "line 1 column 1"),
             ("{\"add\": 1,}", "trailing comma"),
             ("{\"add\": 1} 2", "trailing characters"),
             ("two words", "expected"),

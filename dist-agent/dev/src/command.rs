@@ -304,6 +304,20 @@ pub fn script(text: &str, path: &Path) -> anyhow::Result<Vec<(usize, String, Com
     Ok(commands)
 }
 
+/// Returns valid JSON unchanged, and puts a single word in quotes. Such a word is probably a string such as `"get"`,
+/// whose quotes a shell has removed.
+pub fn json_or_word(text: &str) -> serde_json::Result<String> {
+    let is_letter = |byte: u8| byte.is_ascii_alphabetic() || byte == b'_';
+    let is_word =
+        text.bytes().next().is_some_and(is_letter) && text.bytes().all(|byte| is_letter(byte) || byte.is_ascii_digit());
+    match serde_json::from_str::<serde::de::IgnoredAny>(text) {
+        Ok(_) => Ok(text.to_owned()),
+        Err(_) if is_word => Ok(format!("\"{text}\"")),
+        // A `Value` gives a more precise error, but it refuses valid numbers such as 1e400.
+        Err(error) => Err(serde_json::from_str::<serde_json::Value>(text).err().unwrap_or(error)),
+    }
+}
+
 /// Splits a text into lines, which may end in LF, CRLF or CR.
 pub(crate) fn split_lines(text: &str) -> impl Iterator<Item = &str> {
     text.split('\n').flat_map(|line| line.strip_suffix('\r').unwrap_or(line).split('\r'))

@@ -6,8 +6,6 @@ use std::path::Path;
 use batched_comm::text;
 use dist_agent_api::Location;
 
-use crate::node_support::compressed;
-
 /// The error for a file that is unreadable or invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{path}{}: {reason}", line.map(|line| format!(", line {line}")).unwrap_or_default())]
@@ -42,9 +40,7 @@ pub fn line_of(text: &str, byte: usize) -> usize {
 
 /// Reads a whole file in UTF-8, or in UTF-16, which some Windows programs write.
 pub fn read(path: &Path) -> Result<String, FileError> {
-    let bytes = std::fs::read(path).map_err(|error| FileError::new(path, error))?;
-    compressed::refuse(&bytes).map_err(|error| FileError::new(path, error))?;
-    text::decode(&bytes).map(String::from).map_err(|error| FileError::new(path, error))
+    text::read(path).map_err(|error| FileError::new(path, error))
 }
 
 /// Whether only the file's owner can read it, as a file with secrets requires. If root owns the file, the file's group

@@ -3,22 +3,21 @@
 
 use std::borrow::Cow;
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, Bytes, Read as _, Seek as _, Write as _};
+use std::io::{self, BufRead as _, BufReader, Seek as _, Write as _};
 use std::path::Path;
 
 use batched_comm::text::NotText;
 use dist_agent_api::bodies::MAX_BODY_BYTES;
 use dist_agent_core::error::IdempotencyKey;
 use dist_agent_core::id::AgentId;
-use dist_agent_core::node_support::compressed;
 use dist_agent_core::node_support::text_file::FileError;
+use encoding_rs::{Decoder, DecoderResult, UTF_8};
 use ring::digest::{Context, SHA256};
 use serde::Deserialize;
 use serde_json::Value;
-use serde_json::error::Category;
 use serde_json::value::RawValue;
 
-use crate::{CtlError, input};
+use crate::CtlError;
 
 /// The maximum length of a line in UTF-8. It is below the maximum size of a request's body, to leave room for the
 /// idempotency key.
@@ -29,7 +28,8 @@ const MAX_MALFORMED_LINES: u64 = 100;
 
 const EXAMPLE: &str = r#"{"module": "counter", "key": "c1", "command": {"add": 1}}"#;
 
-const IS_ARRAY: &str = "it begins a JSON array: convert the file with `jq -c '.[]'`";
+/// The file is decoded in pieces of this size.
+const PIECE_BYTES: usize = 8 << 10;
 
 /// The result of checking a file.
 pub(super) struct Contents {
@@ -63,9 +63,12 @@ struct Fields<'a> {
 
 pub(super) struct Lines<'a> {
     path: &'a Path,
-    bytes: Bytes<BufReader<&'a File>>,
-    /// Converts two bytes to a code unit of UTF-16. `None` if the file is in UTF-8.
-    utf_16: Option<fn([u8; 2]) -> u16>,
+    input: BufReader<&'a File>,
+    decoder: Decoder,
+    /// The latest piece of text, and the offset of its next character.
+    piece: (String, usize),
+    /// Set once the decoder has reached the end of the file, or invalid bytes.
+    end: Option<Result<(), NotText>>,
     /// The number of the line that was read last.
     number: u64,
     follows_return: bool,
@@ -75,12 +78,8 @@ pub(super) struct Lines<'a> {
 /// correct the file. Once `ctl load` has begun to send lines, the file must stay unchanged.
 pub(super) fn check(path: &Path, file: &File, quota: &str) -> Result<Contents, CtlError> {
     let (mut lines, mut hash) = (Lines::new(path, file)?, Context::new(&SHA256));
-    let (mut commands, mut malformed, mut has_object) = (0, 0, false);
+    let (mut commands, mut malformed) = (0, 0);
     while let Some((number, text)) = lines.next_line()? {
-        has_object |= text.starts_with('{');
-        if !has_object && let Some(format) = other_format(&text) {
-            return Err(CtlError::Input(format!("{}; each line must look like {EXAMPLE}", lines.error(format))));
-        }
         commands += 1;
         hash.update(format!("{number} {text}\n").as_bytes());
         if let Err(reason) = parse(&text, quota) {
@@ -101,15 +100,6 @@ pub(super) fn check(path: &Path, file: &File, quota: &str) -> Result<Contents, C
     Ok(Contents { commands, digest: hash.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect() })
 }
 
-/// Recognizes a file in another format by one of its first lines. Such a file gets one error, not one for each line.
-fn other_format(line: &str) -> Option<&'static str> {
-    if line.starts_with('[') {
-        return Some(IS_ARRAY);
-    }
-    let is_row = line.contains([',', ';', '\t']) && !line.contains('{') && input::cause(line).is_none();
-    is_row.then_some("it looks like CSV: convert the file to JSON lines")
-}
-
 /// Prints why a line has failed. Control characters are replaced, because the reason may quote the line.
 pub(super) fn report(path: &Path, line: u64, reason: &str) {
     let text = format!("{}, line {line}: {}\n", path.display(), reason.replace(char::is_control, " "));
@@ -118,19 +108,12 @@ pub(super) fn report(path: &Path, line: u64, reason: &str) {
 }
 
 pub(super) fn parse<'a>(text: &'a str, quota: &str) -> Result<Line<'a>, String> {
-    if text.starts_with('[') {
-        return Err(IS_ARRAY.to_owned());
+    // serde would also take the fields from an array, by their order.
+    if !text.starts_with('{') {
+        return Err("it is not a JSON object".to_owned());
     }
-    let Fields { quota: named, module, key, command, idempotency_key, if_exists } = serde_json::from_str(text)
-        .map_err(|error| {
-            let hint = match error.classify() {
-                Category::Eof => Some("an object must end in the line in which it begins"),
-                Category::Syntax => input::cause(text),
-                Category::Data | Category::Io => None,
-            };
-            let reason = error.to_string().replace(" at line 1 column ", " at column ");
-            hint.map_or_else(|| reason.clone(), |hint| format!("{hint} ({reason})"))
-        })?;
+    let Fields { quota: named, module, key, command, idempotency_key, if_exists } =
+        serde_json::from_str(text).map_err(|error| error.to_string().replace(" at line 1 column ", " at column "))?;
     if let Some(named) = named.filter(|named| named != quota) {
         return Err(format!("it is meant for the quota {named:?}, not for {quota:?}: load the file into that one"));
     }
@@ -150,35 +133,23 @@ impl<'a> Lines<'a> {
     /// Begins at the start of the file.
     pub(super) fn new(path: &'a Path, mut file: &'a File) -> Result<Self, FileError> {
         file.rewind().map_err(|error| FileError::new(path, error))?;
-        let mut input = BufReader::new(file);
-        let start = input.fill_buf().map_err(|error| FileError::new(path, error))?;
-        compressed::refuse(start).map_err(|error| FileError::new(path, error))?;
-        let utf_16: Option<fn([u8; 2]) -> u16> = match start {
-            [0xff, 0xfe, ..] => Some(u16::from_le_bytes),
-            [0xfe, 0xff, ..] => Some(u16::from_be_bytes),
-            _ => None,
-        };
-        Ok(Self { path, bytes: input.bytes(), utf_16, number: 0, follows_return: false })
+        // The decoder switches to UTF-16 if the file begins with its byte-order mark.
+        let (input, decoder) = (BufReader::new(file), UTF_8.new_decoder());
+        Ok(Self { path, input, decoder, piece: (String::new(), 0), end: None, number: 0, follows_return: false })
     }
 
     pub(super) fn skip_through(&mut self, line: u64) -> Result<(), FileError> {
-        while self.number < line && self.next_units()?.is_some() {}
+        while self.number < line && self.any_line()?.is_some() {}
         Ok(())
     }
 
     /// Returns the number and the text of the next line that is not empty.
     pub(super) fn next_line(&mut self) -> Result<Option<(u64, String)>, FileError> {
-        while let Some(units) = self.next_units()? {
-            let text = match self.utf_16 {
-                Some(_) => String::from_utf16(&units).ok(),
-                None => String::from_utf8(units.iter().map(|unit| *unit as u8).collect()).ok(),
-            };
-            // NUL characters indicate UTF-32, or UTF-16 without a byte-order mark.
-            let text = text.filter(|text| !text.contains('\0')).ok_or_else(|| self.error(NotText))?;
+        while let Some(text) = self.any_line()? {
             // If several files were joined, any line may begin with a byte-order mark. DOS files may end in Ctrl-Z.
             let text = text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '\u{1a}'));
             if text.len() > MAX_LINE_BYTES {
-                return Err(self.too_long(&units));
+                return Err(self.too_long());
             }
             if !text.is_empty() {
                 return Ok(Some((self.number, text.to_owned())));
@@ -187,38 +158,43 @@ impl<'a> Lines<'a> {
         Ok(None)
     }
 
-    /// Returns the code units of the next line, without the line's end.
-    fn next_units(&mut self) -> Result<Option<Vec<u16>>, FileError> {
-        let mut units = Vec::with_capacity(128);
+    /// Returns the next line, without its end.
+    fn any_line(&mut self) -> Result<Option<String>, FileError> {
+        let mut line = String::with_capacity(128);
         self.number += 1;
-        while let Some(unit) = self.next_unit()? {
-            let follows_return = std::mem::replace(&mut self.follows_return, unit == 0x0d);
-            match unit {
-                0x0a if follows_return => {}
-                0x0a | 0x0d => return Ok(Some(units)),
-                _ if units.len() == MAX_BODY_BYTES => return Err(self.too_long(&units)),
-                _ => units.push(unit),
+        while let Some(character) = self.next_character()? {
+            let follows_return = std::mem::replace(&mut self.follows_return, character == '\r');
+            match character {
+                '\n' if follows_return => {}
+                '\n' | '\r' => return Ok(Some(line)),
+                // NUL characters indicate UTF-32, or UTF-16 without a byte-order mark.
+                '\0' => return Err(self.error(NotText)),
+                _ if line.len() >= MAX_BODY_BYTES => return Err(self.too_long()),
+                _ => line.push(character),
             }
         }
-        Ok((!units.is_empty()).then_some(units))
+        Ok((!line.is_empty()).then_some(line))
     }
 
-    fn next_unit(&mut self) -> Result<Option<u16>, FileError> {
-        let Some(first) = self.next_byte()? else { return Ok(None) };
-        let Some(unit) = self.utf_16 else { return Ok(Some(first.into())) };
-        let second = self.next_byte()?.ok_or_else(|| self.error("the file ends in the middle of a character"))?;
-        Ok(Some(unit([first, second])))
-    }
-
-    fn next_byte(&mut self) -> Result<Option<u8>, FileError> {
-        self.bytes.next().transpose().map_err(|error| self.error(error))
-    }
-
-    fn too_long(&self, units: &[u16]) -> FileError {
-        // Skip spaces and a byte-order mark.
-        if units.iter().filter_map(|unit| u8::try_from(*unit).ok()).find(u8::is_ascii_graphic) == Some(b'[') {
-            return self.error(IS_ARRAY);
+    fn next_character(&mut self) -> Result<Option<char>, FileError> {
+        loop {
+            if let Some(character) = self.piece.0[self.piece.1..].chars().next() {
+                self.piece.1 += character.len_utf8();
+                return Ok(Some(character));
+            } else if let Some(end) = self.end {
+                return end.map(|()| None).map_err(|error| self.error(error));
+            }
+            let bytes = self.input.fill_buf().map_err(|error| FileError::new(self.path, error))?;
+            let (is_last, mut text) = (bytes.is_empty(), String::with_capacity(PIECE_BYTES));
+            let (result, read) = self.decoder.decode_to_string_without_replacement(bytes, &mut text, is_last);
+            self.input.consume(read);
+            self.piece = (text, 0);
+            self.end =
+                if let DecoderResult::Malformed(..) = result { Some(Err(NotText)) } else { is_last.then_some(Ok(())) };
         }
+    }
+
+    fn too_long(&self) -> FileError {
         self.error(format!("the line has more than {MAX_LINE_BYTES} bytes: put one smaller command in each line"))
     }
 
@@ -256,21 +232,31 @@ mod tests {
     }
 
     #[test]
+    fn characters_and_line_ends_may_span_two_pieces() {
+        let text = format!("\u{feff}{}", "a😀\r\n".repeat(2 * PIECE_BYTES));
+        let expected = Vec::from_iter((1..=2 * PIECE_BYTES as u64).map(|number| (number, "a😀".to_owned())));
+        for bytes in [text.as_bytes(), &text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()] {
+            assert_eq!(read(bytes).as_ref(), Ok(&expected));
+        }
+    }
+
+    #[test]
     fn errors_name_the_line_and_the_cause() {
         let long = [b"a\n".as_slice(), &vec![b'x'; MAX_LINE_BYTES + 1]].concat();
-        let files: [(&[u8], &str); 4] = [
+        let files: [(&[u8], &str); 5] = [
+            (b"\xff\xfea\0\n\0\0\xd8b\0", "f, line 2: the text is neither UTF-8"),
             (b"a\n\xfc\n", "f, line 2: the text is neither UTF-8"),
             (b"a\0\n\0", "f, line 1: the text is neither UTF-8"),
-            (b"\xff\xfea\0b", "f, line 1: the file ends"),
+            (b"\xff\xfea\0b", "f, line 1: the text is neither UTF-8"),
             (&long, "f, line 2: the line has more than"),
         ];
         for (bytes, expected) in files {
             assert!(read(bytes).is_err_and(|error| error.starts_with(expected)), "{expected}");
         }
         let lines = [
-            ("[{}]", "array"),
-            ("{", "must end in the line"),
-            ("{“module”: 1}", "straight"),
+            (r#"["q", "m", "k", 1, null]"#, "not a JSON object"),
+            ("{", "EOF while parsing an object at column 1"),
+            ("{“module”: 1}", "key must be a string"),
             (r#"{"module": "m", "key": "k"}"#, "missing field `command`"),
             (r#"{"module": "m", "key": 1.5, "command": 1}"#, "in quotes"),
             (r#"{"quota": "p", "module": "m", "key": "k", "command": 1}"#, "meant for the quota \"p\""),
@@ -284,23 +270,23 @@ mod tests {
     }
 
     #[test]
-    fn a_file_in_another_format_gets_one_error_that_names_the_format() {
+    fn a_file_in_another_format_gets_an_error_that_names_the_expected_format() {
         let long_array = format!("\u{feff}[{}1]", "1,".repeat(MAX_BODY_BYTES / 2));
         let files: [(&[u8], &str); 8] = [
-            (b"name,credits\r\nann,5\r\n", "f, line 1: it looks like CSV"),
-            (b"\n\"name\";\"credits\"\n", "f, line 2: it looks like CSV"),
-            (b"name\tcredits\n", "f, line 1: it looks like CSV"),
-            (b"[\n{},\n{}\n]", "f, line 1: it begins a JSON array"),
-            (long_array.as_bytes(), "f, line 1: it begins a JSON array"),
-            (b"PK\x03\x04\x14\0", "f: it is compressed with zip"),
-            (b"\xfd7zXZ\0\0", "f: it is compressed with xz"),
+            (b"name,credits\r\nann,5\r\n", EXAMPLE),
+            (b"\n\"name\";\"credits\"\n", EXAMPLE),
+            (b"name\tcredits\n", EXAMPLE),
+            (b"[\n{},\n{}\n]", EXAMPLE),
+            (long_array.as_bytes(), "one smaller command in each line"),
+            (b"PK\x03\x04\x14\0", "save it as UTF-8"),
+            (b"\xfd7zXZ\0\0", "save it as UTF-8"),
             (b"{\n\"key\": 1,\n", "nothing was sent, because 2 lines are malformed"),
         ];
         for (bytes, expected) in files {
             let mut file = tempfile::tempfile().unwrap();
             file.write_all(bytes).unwrap();
             let error = check(Path::new("f"), &file, "q").err().unwrap().to_string();
-            assert!(error.starts_with(expected), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

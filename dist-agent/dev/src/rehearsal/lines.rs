@@ -9,7 +9,6 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use serde::de::IgnoredAny;
 
 use crate::{
     client::{Client, Request, escaped},
@@ -73,7 +72,8 @@ impl Line {
             bail!("{text:?} is incomplete; usage: {} QUOTA MODULE KEY JSON", arguments[0]);
         };
         let path = format!("/v1/agents/{}/{}/{}/{verb}", escaped(quota), escaped(module), escaped(key));
-        let (body, is_command) = (body(&json.join(" "))?, verb == "command");
+        let body = command::json_or_word(&json.join(" ")).with_context(|| format!("{text:?} has no valid JSON"))?;
+        let is_command = verb == "command";
         Ok(Line { number, text, quota: quota.clone(), module: module.clone(), path, body, is_command })
     }
 
@@ -85,18 +85,6 @@ impl Line {
         } else {
             Request::query(&self.path, body)
         }
-    }
-}
-
-/// Returns the request body for `text`. Valid JSON is unchanged, and a single word is put in quotes. The command-line
-/// client `ctl` does the same.
-fn body(text: &str) -> Result<String> {
-    let is_word = text.starts_with(|first: char| first.is_ascii_alphabetic())
-        && text.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_');
-    match serde_json::from_str::<IgnoredAny>(text) {
-        Ok(_) => Ok(text.to_owned()),
-        Err(_) if is_word => Ok(format!("\"{text}\"")),
-        Err(error) => Err(error).with_context(|| format!("{text:?} is not valid JSON")),
     }
 }
 
@@ -127,8 +115,8 @@ mod tests {
             ("fill 10", "only `command` and `query`"),
             ("groups", "only `command` and `query`"),
             ("command default room", "command QUOTA MODULE KEY JSON"),
-            ("query default room lobby", "not valid JSON"),
-            ("query default room lobby {log: 1}", "not valid JSON"),
+            ("query default room lobby", "no valid JSON"),
+            ("query default room lobby {log: 1}", "no valid JSON"),
         ];
         for (text, expected) in rows {
             let error = format!("{:#}", line(text).unwrap_err());

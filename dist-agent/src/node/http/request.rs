@@ -18,7 +18,6 @@ use dist_agent_core::caller::Caller;
 use dist_agent_core::config::DEFAULT_TIMEOUT;
 use dist_agent_core::error::IdempotencyKey;
 use dist_agent_core::id::{AgentId, IdError};
-use dist_agent_core::node_support::compressed::{self, Compressed};
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::node_support::rate;
 use futures_util::StreamExt as _;
@@ -202,13 +201,10 @@ impl Options {
     /// Reads a JSON body. The body may start with a byte-order mark, which PowerShell sends.
     pub(crate) async fn json(&self, body: Body) -> Result<Bytes, ApiError> {
         let body = self.body(body).await?;
-        compressed::refuse(&body).map_err(|Compressed { format, .. }| {
-            ApiError::invalid(format!("the body is compressed with {format}: send the JSON uncompressed"))
-        })?;
         match batched_comm::text::decode(&body) {
             Ok(Cow::Borrowed(text)) if text.len() == body.len() => {}
             Ok(text) => return Ok(text.into_owned().into()),
-            Err(_) => return Err(ApiError::invalid("the body is not in UTF-8, which JSON requires: save it as UTF-8")),
+            Err(_) => return Err(ApiError::invalid("the body is not in UTF-8: send uncompressed JSON in UTF-8")),
         }
         Ok(body)
     }
@@ -442,10 +438,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_error_for_a_compressed_body_names_the_cause() {
+    async fn the_error_for_a_compressed_body_names_the_expected_format() {
         let options = Options::read(&HeaderMap::new(), Instant::now()).unwrap();
         let error = options.json(Body::from(&b"\x1f\x8b\x08\0"[..])).await.unwrap_err();
-        assert!(format!("{error:?}").contains("compressed with gzip"), "{error:?}");
+        assert!(format!("{error:?}").contains("uncompressed JSON in UTF-8"), "{error:?}");
     }
 
     #[test]

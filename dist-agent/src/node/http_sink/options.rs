@@ -225,7 +225,7 @@ mod tests {
             ("headers = 'Authorization: s3cret'", "must be a table"),
             ("headers.'A: s3cret' = ''", "without a colon"),
             ("headers.A = s3cret", "quote"),
-            ("headers.A = “s3cret”", "typographic"),
+            ("headers.A = “s3cret”", "quote"),
             (r#"headers.A = "s3cret\r\nB: 1""#, "one line"),
             ("headers = { A = 's3cret', a = 's3cret' }", "given twice"),
             ("headers.X-Agent = 's3cret'", "controls the header X-Agent"),

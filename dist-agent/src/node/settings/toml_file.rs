@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use dist_agent_api::{MIN_TOKEN_BYTES, without_secrets};
-use dist_agent_core::node_support::text_file::{FileError, line_of};
+use dist_agent_core::node_support::text_file::FileError;
 
 /// Converts an error of the TOML parser. Only its message is used, because its `Display` output would quote the
 /// line. The message may still quote a misplaced key or value, which is hidden if it is long enough to be a token.
@@ -12,19 +12,12 @@ pub(crate) fn wrong_toml(path: &Path, text: &str, error: &toml::de::Error) -> Fi
     let Range { start, end } = error.span().unwrap_or_default();
     let given = text.get(start..end).unwrap_or_default().trim_matches(['"', '\'']).trim();
     let message = without_secrets(error.message(), Some(given).filter(|given| given.len() >= MIN_TOKEN_BYTES));
-    let line = text.lines().nth(line_of(text, start) - 1).unwrap_or_default();
-    let hint = match line {
-        _ if line.contains(['“', '”', '„', '‘', '’']) => {
-            "; replace the typographic quotes with straight ones (\")"
-        }
-        _ if line.contains(['\u{a0}', '\u{200b}']) => "; the line has a no-break or zero-width space: retype it",
-        _ => "",
-    };
-    FileError::at(path, text, start, format!("{message}{hint}"))
+    FileError::at(path, text, start, message)
 }
 
 #[cfg(test)]
 mod tests {
+    use dist_agent_core::node_support::text_file::line_of;
 
     use super::*;
 
