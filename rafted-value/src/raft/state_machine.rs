@@ -22,7 +22,6 @@ pub(crate) mod guards;
 mod prefetching;
 mod key_limit;
 mod tidying;
-mod effective_config;
 mod builder;
 mod processor_time;
 mod snapshot_permit;
@@ -32,13 +31,13 @@ use std::future::Future;
 use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
 use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use tokio::sync::Notify;
 
-use self::effective_config::EffectiveConfig;
 use self::snapshot_permit::BuildRequests;
 use crate::clock::{Clock, next_stamp};
 use crate::config::GroupConfig;
@@ -70,13 +69,25 @@ pub(crate) type Raft = openraft::Raft<Types, Machine>;
 
 pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<Types, SnapshotBody>;
 
-/// The last applied stamp, and the monotonic time at which it was applied. This struct has its own lock, because a slow
-/// command may hold the lock on the state for a long time. The task that proposes commands needs the stamp, and cannot
-/// wait that long, because it runs on a network thread.
-#[derive(Clone, Copy)]
-struct LastStamp {
-    log_time: LogTime,
-    at: std::time::Duration,
+/// The small facts about a replica that network threads need. They have a lock apart from the state, because a slow
+/// command may hold the state for a long time.
+struct Summary {
+    /// The last applied stamp, and the monotonic time at which it was applied.
+    last_stamp: (LogTime, Duration),
+    /// The settings in effect: those from the group's log if it has any, and otherwise [`Shared::first_config`].
+    config: Arc<GroupConfig>,
+    /// Counts the entries since the last snapshot. New entries are counted while the state is locked, so that both are
+    /// at the same log index when they are read for a snapshot.
+    backlog: Backlog,
+    /// The newest version of any applied command, copied from the sessions.
+    version_in_use: Option<u32>,
+    /// Whether this replica may still change its group's entry in the node's `Forms`. A background job can outlive the
+    /// replica, and the entry may then belong to its successor.
+    is_in_forms: bool,
+    /// The monotonic time at which the results of an entry were last sent to the task that proposes commands.
+    last_result_at: Duration,
+    /// The earliest monotonic time of the next warning about refused idempotency keys.
+    next_key_warning: Duration,
 }
 
 /// The state that [`Machine`] shares with the rest of the replica.
@@ -86,24 +97,16 @@ pub(crate) struct Shared {
     clock: Arc<dyn Clock>,
     /// The state that entries change and queries read.
     state: RwLock<Content>,
-    last_stamp: Mutex<LastStamp>,
-    effective_config: EffectiveConfig,
-    /// Counts the entries since the last snapshot. New entries are counted while `state` is locked, so that `state` and
-    /// `backlog` are at the same log index when they are read for a snapshot.
-    backlog: Mutex<Backlog>,
+    summary: Mutex<Summary>,
+    /// The settings that were passed to the replica at its start.
+    first_config: Arc<GroupConfig>,
     build_requests: BuildRequests,
-    /// The newest version of any applied command. `state.sessions` has the same number, but this copy is never locked
-    /// for long.
-    version_in_use: Mutex<Option<u32>>,
     /// Whether the log must be kept in case the program is downgraded ([`Context::keep_log`]). If set, the value has
     /// content that an older program cannot read from a snapshot, but can rebuild from the log.
     needs_log: AtomicBool,
     /// While a downgrade is possible, snapshots are written in the older program's format. This flag is set if such a
     /// write has failed, because that format cannot represent the value's current content.
     outgrew_older_form: AtomicBool,
-    /// Whether this replica may still change its group's entry in the node's `Forms`. A background job can outlive the
-    /// replica, and the entry may then belong to its successor.
-    is_in_forms: Mutex<bool>,
     /// The last applied index + 1; 0 before the first entry is applied.
     applied: watch::Sender<u64>,
     /// Notified when this program cannot answer a query. The leadership should then move, because another member may
@@ -123,12 +126,11 @@ pub(crate) struct Shared {
     membership_count: AtomicU64,
     /// The result of [`Shared::processor_time`], in nanoseconds.
     processor_nanos: AtomicU64,
-    /// The monotonic time at which the results of an entry were last sent to the task that proposes commands.
-    last_result_at: Mutex<std::time::Duration>,
     commands_per_entry: AtomicU64,
     /// See [`Shared::origin`].
     origin: AtomicU64,
-    key_limit: key_limit::KeyLimit,
+    /// Whether idempotency keys fill their part of the sessions (`key_limit.rs`).
+    is_key_limit_reached: AtomicBool,
     pub(crate) guards: guards::Guards,
 }
 
@@ -152,19 +154,25 @@ impl Shared {
             config: None,
             value: factory.create(),
         };
-        let last_stamp = LastStamp { log_time: LogTime::default(), at: clock.monotonic() };
+        let first_config = Arc::new(config);
+        let summary = Summary {
+            last_stamp: (LogTime::default(), clock.monotonic()),
+            config: first_config.clone(),
+            backlog: Backlog::new(replica),
+            version_in_use: None,
+            is_in_forms: true,
+            last_result_at: Duration::ZERO,
+            next_key_warning: Duration::ZERO,
+        };
         Arc::new(Self {
             group,
             factory,
             clock,
             state: RwLock::new(state),
-            last_stamp: Mutex::new(last_stamp),
-            effective_config: EffectiveConfig::new(config),
-            backlog: Mutex::new(Backlog::new(replica)),
+            summary: Mutex::new(summary),
+            first_config,
             build_requests: BuildRequests::default(),
-            version_in_use: Mutex::new(None),
             needs_log: AtomicBool::new(false),
-            is_in_forms: Mutex::new(true),
             outgrew_older_form: AtomicBool::new(false),
             applied: watch::Sender::new(0),
             needs_other_leader: Notify::new(),
@@ -174,10 +182,9 @@ impl Shared {
             was_member: AtomicBool::new(false),
             membership_count: AtomicU64::new(0),
             processor_nanos: AtomicU64::new(0),
-            last_result_at: Mutex::default(),
             commands_per_entry: AtomicU64::new(1),
             origin: AtomicU64::new(scrubbing::next_origin()),
-            key_limit: key_limit::KeyLimit::new(),
+            is_key_limit_reached: AtomicBool::new(false),
             guards: guards::Guards::default(),
         })
     }
@@ -219,7 +226,7 @@ impl Shared {
     }
 
     /// This node's monotonic clock.
-    pub(crate) fn monotonic(&self) -> std::time::Duration {
+    pub(crate) fn monotonic(&self) -> Duration {
         self.clock.monotonic()
     }
 
@@ -234,7 +241,7 @@ impl Shared {
 
     /// The settings in effect, as far as this replica has applied the log.
     pub(crate) fn config(&self) -> Arc<GroupConfig> {
-        self.effective_config.now()
+        self.summary.lock().config.clone()
     }
 
     /// This node's wall time. It does not jump when the system clock is set.
@@ -245,20 +252,21 @@ impl Shared {
     /// The stamp for commands that this replica, as the leader, proposes now. `agreed` is the cluster's time, if
     /// it is known (`clock.rs`).
     pub(crate) fn next_stamp(&self, agreed: Option<LogTime>) -> LogTime {
-        let last = *self.last_stamp.lock();
-        let since_last = self.clock.monotonic().saturating_sub(last.at);
-        next_stamp(last.log_time, since_last, agreed, self.clock.wall())
+        let (stamp, at) = self.summary.lock().last_stamp;
+        let since_last = self.clock.monotonic().saturating_sub(at);
+        next_stamp(stamp, since_last, agreed, self.clock.wall())
     }
 
     /// The last stamp, plus the time that has passed since then.
     pub(crate) fn log_time(&self) -> LogTime {
-        let last = *self.last_stamp.lock();
-        last.log_time.saturating_add(self.clock.monotonic().saturating_sub(last.at))
+        let (stamp, at) = self.summary.lock().last_stamp;
+        stamp.saturating_add(self.clock.monotonic().saturating_sub(at))
     }
 
     /// The newest version of any applied command, but at least the floor. All members read this version.
     pub(crate) fn version_in_use(&self) -> Option<u32> {
-        self.factory.floored(*self.version_in_use.lock())
+        let in_use = self.summary.lock().version_in_use;
+        self.factory.floored(in_use)
     }
 
     /// The newest version whose commands may be proposed, as far as this node knows.
@@ -267,12 +275,12 @@ impl Shared {
     }
 
     fn remember_version(&self, state: &Content) {
-        *self.version_in_use.lock() = state.sessions.version_in_use();
+        self.summary.lock().version_in_use = state.sessions.version_in_use();
     }
 
     fn remember_stamp(&self, log_time: LogTime) {
-        let last = LastStamp { log_time, at: self.clock.monotonic() };
-        *self.last_stamp.lock() = last;
+        let now = self.clock.monotonic();
+        self.summary.lock().last_stamp = (log_time, now);
     }
 
     /// Waits until a query arrives that this program cannot answer. The leadership should then move to another replica.
@@ -299,19 +307,19 @@ impl Shared {
     /// table must be flushed.
     pub(crate) fn is_snapshot_due(&self) -> bool {
         let max_entries = self.config().snapshot_after_entries();
-        let is_due = self.backlog.lock().is_due(max_entries);
+        let is_due = self.summary.lock().backlog.is_due(max_entries);
         is_due || self.table().is_some_and(|table| table.is_flush_due())
     }
 
     /// See [`Backlog::oldest_within`].
     pub(crate) fn oldest_snapshot_within(&self, max_bytes: u64) -> u64 {
-        self.backlog.lock().oldest_within(max_bytes)
+        self.summary.lock().backlog.oldest_within(max_bytes)
     }
 
     /// Records that the write-ahead log is about to copy `bytes` bytes of this replica's entries, in order to free its
     /// oldest segment. Such copies make the next snapshot due earlier.
     pub(crate) fn add_copied(&self, bytes: u64) {
-        self.backlog.lock().add_copied(bytes);
+        self.summary.lock().backlog.add_copied(bytes);
     }
 
     /// This replica's requests for snapshots, and its permit to build one.
@@ -366,7 +374,7 @@ impl Shared {
             config: state.config.clone(),
             value: state.value.freeze(version),
         };
-        (content, self.backlog.lock().applied())
+        (content, self.summary.lock().backlog.applied())
     }
 
     /// Copies the value for an export. A type with attributes loses nothing in the version that its group uses, and the
@@ -391,14 +399,14 @@ impl Shared {
         if next.sessions.last_result() == 0 && next.sessions.version_in_use().is_some() {
             self.guards.note_code(applied);
         }
-        self.key_limit.update(&next);
+        self.update_key_limit(&next);
         self.needs_log.store(false, Ordering::Release);
         self.outgrew_older_form.store(false, Ordering::Release);
         self.note_membership(&next.meta.last_membership);
-        self.effective_config.set_agreed(next.config.as_ref());
+        self.summary.lock().config = next.config.clone().map_or_else(|| self.first_config.clone(), Arc::new);
         let old = {
             let mut state = self.state.write();
-            self.backlog.lock().restored(applied.saturating_sub(1), bytes);
+            self.summary.lock().backlog.restored(applied.saturating_sub(1), bytes);
             self.origin.store(scrubbing::next_origin(), Ordering::Release);
             let old = std::mem::replace(&mut *state, next);
             self.tidy_locked(&mut state);
@@ -428,7 +436,7 @@ impl ReadValue for Shared {
         self.factory.environment()
     }
 
-    fn monotonic(&self) -> std::time::Duration {
+    fn monotonic(&self) -> Duration {
         self.clock.monotonic()
     }
 
@@ -443,7 +451,7 @@ impl ReadValue for Shared {
 
 /// If applying a batch takes longer than this, a warning is logged. While the batch keeps running, the warning repeats
 /// at intervals that double each time.
-const SLOW_APPLY: std::time::Duration = std::time::Duration::from_millis(200);
+const SLOW_APPLY: Duration = Duration::from_millis(200);
 
 impl Shared {
     /// Awaits a batch of commands. If it is slow, logs warnings while it is still running.

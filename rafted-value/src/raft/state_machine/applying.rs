@@ -1,6 +1,7 @@
 //! Applies committed entries to the value, command by command. This code runs on the threads for user code.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
@@ -69,12 +70,12 @@ impl Shared {
                 amount = amount.plus(applied);
                 if let Some((responder, results)) = responder.zip(results.0) {
                     let now = self.clock.monotonic();
-                    *self.last_result_at.lock() = now;
+                    self.summary.lock().last_result_at = now;
                     responder.send(results);
                 }
             }
-            self.backlog.lock().add(amount, last);
-            self.key_limit.update(&state);
+            self.summary.lock().backlog.add(amount, last);
+            self.update_key_limit(&state);
             if self.tidy_locked(&mut state) {
                 self.table().inspect(|table| table.wake().notify_one());
             }
@@ -307,7 +308,7 @@ impl Shared {
         match GroupConfig::decode(command.schema, &command.payload) {
             Ok(config) => {
                 tracing::info!(group = %self.group, index, ?config, "group settings changed");
-                self.effective_config.set_agreed(Some(&config));
+                self.summary.lock().config = Arc::new(config.clone());
                 state.config = Some(config);
                 Ok(kept_outcome::of_reply(&[]))
             }

@@ -62,8 +62,8 @@ impl RaftSnapshotBuilder<Types> for Builder {
                 stats::add(stats::SNAPSHOT_BYTES, type_name, snapshot.length());
                 let max_entries = self.shared.config().snapshot_after_entries();
                 let now = self.shared.monotonic();
-                self.shared.backlog.lock().pace(now);
-                let purge = self.shared.backlog.lock().snapshotted(amount, index, bytes, max_entries);
+                self.shared.summary.lock().backlog.pace(now);
+                let purge = self.shared.summary.lock().backlog.snapshotted(amount, index, bytes, max_entries);
                 self.end(Built::Taken { index, purge });
                 Ok(Snapshot { meta, snapshot })
             }

@@ -9,33 +9,19 @@ use crate::error::NotHappened;
 use crate::sessions::command_envelope::CommandId;
 use crate::sessions::session_table::MAX_REMEMBERED_FOR_KEYS;
 use crate::storage::snapshot::Content;
-use crate::sync::{AtomicBool, Mutex};
 use crate::value::LogTime;
 
 /// The minimum time between two warnings about refused keys.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-pub(super) struct KeyLimit {
-    /// Network threads read this flag, because they must not wait for the lock on the state.
-    is_reached: AtomicBool,
-    /// The earliest monotonic time of the next warning.
-    next_warning: Mutex<Duration>,
-}
-
-impl KeyLimit {
-    pub(super) fn new() -> Self {
-        Self { is_reached: AtomicBool::new(false), next_warning: Mutex::default() }
-    }
-
-    pub(super) fn update(&self, state: &Content) {
-        self.is_reached.store(!state.sessions.has_room_for_key(state.log_time), Ordering::Relaxed);
-    }
-}
-
 impl Shared {
+    pub(super) fn update_key_limit(&self, state: &Content) {
+        self.is_key_limit_reached.store(!state.sessions.has_room_for_key(state.log_time), Ordering::Relaxed);
+    }
+
     /// Whether a command with an idempotency key must pass [`Shared::admit_key`].
     pub(crate) fn is_key_limit_reached(&self) -> bool {
-        self.key_limit.is_reached.load(Ordering::Relaxed)
+        self.is_key_limit_reached.load(Ordering::Relaxed)
     }
 
     /// Accepts a retry, and a new key for which there is room. This blocks while commands are applied.
@@ -48,9 +34,10 @@ impl Shared {
         }
         drop(state);
         let (group, keys, refused_at) = (self.group.clone(), MAX_REMEMBERED_FOR_KEYS / 2, self.monotonic());
-        let mut next_warning = self.key_limit.next_warning.lock();
-        if refused_at >= *next_warning {
-            *next_warning = refused_at + WARNING_INTERVAL;
+        let mut summary = self.summary.lock();
+        if refused_at >= summary.next_key_warning {
+            summary.next_key_warning = refused_at + WARNING_INTERVAL;
+            drop(summary);
             tracing::warn!(%group, keys, "idempotency keys refused until some expire; use earlier expiry times");
         }
         Err(NotHappened::Overloaded { group, queued: keys })

@@ -40,7 +40,7 @@ impl Shared {
     /// The time since the results of an entry were last sent. If the task that receives them calls this immediately,
     /// it learns how long it has waited for the processor.
     pub(crate) fn since_last_result(&self) -> Duration {
-        let at = *self.last_result_at.lock();
+        let at = self.summary.lock().last_result_at;
         self.clock.monotonic().saturating_sub(at)
     }
 

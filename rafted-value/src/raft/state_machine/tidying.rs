@@ -84,7 +84,7 @@ impl Shared {
     /// If a snapshot is due only because memory is short, tries a flush instead. Returns whether that was enough.
     pub(crate) async fn avoid_snapshot(self: &Arc<Self>, snapshots: &SnapshotStore) -> bool {
         let max_entries = self.config().snapshot_after_entries();
-        let is_log_long = self.backlog.lock().is_due(max_entries);
+        let is_log_long = self.summary.lock().backlog.is_due(max_entries);
         if is_log_long || !self.may_draft() {
             return false;
         }

@@ -28,7 +28,7 @@ impl Shared {
 
     /// Stops listing the group as one that keeps its log.
     pub(crate) fn leave_forms(&self) {
-        if std::mem::take(&mut *self.is_in_forms.lock()) {
+        if std::mem::take(&mut self.summary.lock().is_in_forms) {
             self.factory.forms().forget(self.group());
         }
     }
@@ -51,12 +51,12 @@ impl Machine {
         }
         let (version, is_downgrade_safe) = self.shared.written_version();
         if is_downgrade_safe {
-            self.shared.is_in_forms.lock().then(|| forms.forget(group));
+            self.shared.summary.lock().is_in_forms.then(|| forms.forget(group));
             return Some(version);
         }
         let (bytes, room) = self.snapshots.log_size().await;
-        let entries = self.shared.backlog.lock().entries();
-        let is_in_forms = self.shared.is_in_forms.lock();
-        (*is_in_forms && !forms.keeps_log(group, LogSize { bytes, room, entries })).then_some(version)
+        let summary = self.shared.summary.lock();
+        let entries = summary.backlog.entries();
+        (summary.is_in_forms && !forms.keeps_log(group, LogSize { bytes, room, entries })).then_some(version)
     }
 }
