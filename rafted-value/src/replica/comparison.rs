@@ -74,11 +74,11 @@ impl Comparer {
             let mut is_due = false;
             if self.peers.raft.is_leader() && self.shared.version_in_use().is_some() {
                 let (is_complete, took) = self.compare(&mut *self.rests_until.lock().await).await;
-                let differ = self.shared.guards.findings.lock().contains_key(DIFFERENCE);
+                let differ = self.shared.guards.state.lock().findings.contains_key(DIFFERENCE);
                 is_due = differ || (std::mem::replace(&mut was_complete, is_complete) && !is_complete);
                 sleep((took * PAUSE_FACTOR).max(if is_due { SHORT_PAUSE } else { PAUSE })).await;
             } else {
-                self.shared.guards.findings.lock().remove(DIFFERENCE);
+                self.shared.guards.state.lock().findings.remove(DIFFERENCE);
             }
             if !is_due && matches!(timeout(IDLE_PAUSE, applied.changed()).await, Ok(Err(_))) {
                 return;
@@ -95,7 +95,7 @@ impl Comparer {
         let mut rests_until = self.rests_until.lock().await;
         let is_needless = self.shared.version_in_use().is_none() || Instant::now() < *rests_until;
         let is_complete = is_needless || self.compare(&mut rests_until).await.0;
-        let differ = self.shared.guards.findings.lock().contains_key(DIFFERENCE);
+        let differ = self.shared.guards.state.lock().findings.contains_key(DIFFERENCE);
         (is_complete || differ).then_some(differ)
     }
 
@@ -108,7 +108,9 @@ impl Comparer {
             .iter()
             .map(|(id, member)| self.peers.ask(*id, member, RequestBody::Digest { index }, ANSWER_TIMEOUT));
         let (own, answers) = tokio::join!(biased; self.digest_after(index), join_all(ask));
-        let Some((own, took)) = own else { return (self.shared.guards.not_compared.lock().is_some(), Duration::ZERO) };
+        let Some((own, took)) = own else {
+            return (self.shared.guards.state.lock().not_compared.is_some(), Duration::ZERO);
+        };
         let mut by_hash = BTreeMap::from([(own.hash, vec![self.store.node().name])]);
         for ((_, member), answer) in others.iter().zip(answers) {
             if let Some(Answer::Digest { term, version, hash }) = answer
@@ -118,7 +120,7 @@ impl Comparer {
             }
         }
         let is_complete = by_hash.values().map(Vec::len).sum::<usize>() > others.len();
-        let mut findings = self.shared.guards.findings.lock();
+        let findings = &mut self.shared.guards.state.lock().findings;
         if is_complete || by_hash.len() > 1 {
             *rests_until = Instant::now() + took * REQUEST_PAUSE_FACTOR;
         }
@@ -153,7 +155,7 @@ impl Comparer {
         let copying = async { threads.run(move || shared.copy_after(index)).await.ok()?.await.ok() };
         let (copy, began) = (timeout(ENTRY_TIMEOUT, copying).await.ok()??, Instant::now());
         let digest = threads.run_long(move || copy.digest()).await.ok()?;
-        *self.shared.guards.not_compared.lock() = digest.err();
+        self.shared.guards.state.lock().not_compared = digest.err();
         self.store.note_digest(self.peers.sender.replica(), digest.ok()?).await;
         self.shared.guards.recorded.notify_one();
         Some((digest.ok()?, began.elapsed()))

@@ -81,7 +81,7 @@ pub(super) async fn watch_size(shared: Arc<Shared>, threads: Threads) {
         };
         if let Ok(warning) = threads.run_long(measure).await {
             let was_large = shared.guards.is_large.swap(warning.is_some(), Ordering::AcqRel);
-            let mut findings = shared.guards.findings.lock();
+            let findings = &mut shared.guards.state.lock().findings;
             findings.remove(LARGE);
             if let Some(warning) = warning {
                 if !was_large {
@@ -160,7 +160,9 @@ impl UntypedReplica {
         if self.inner.shared.factory().types().is_none() {
             return;
         }
-        for (&code, message) in guards.findings.lock().iter().filter(|(code, _)| **code != DIFFERENCE || self.leads()) {
+        let leads = self.leads();
+        let state = guards.state.lock();
+        for (&code, message) in state.findings.iter().filter(|(code, _)| **code != DIFFERENCE || leads) {
             let problem = if matches!(code, "field_reset" | LARGE) { Problem::warning } else { Problem::critical };
             let problem = problem(code, group, format!("in {group}, {message}"));
             health.problems.push(if code == DIFFERENCE { problem.remedy("replace_replica") } else { problem });
@@ -172,6 +174,6 @@ impl UntypedReplica {
             );
             health.problems.push(Problem::warning("not_on_leader", group, message));
         }
-        health.not_compared.extend(guards.not_compared.lock().map(|reason| (group.clone(), reason.to_owned())));
+        health.not_compared.extend(state.not_compared.map(|reason| (group.clone(), reason.to_owned())));
     }
 }

@@ -88,7 +88,7 @@ impl UntypedReplica {
             Some(Answer::Failed(reason)) => return Err(format!("the replica on {node} {reason}")),
             _ => return Err(silent()),
         }
-        self.inner.shared.guards.findings.lock().clear();
+        self.inner.shared.guards.state.lock().findings.clear();
         tracing::warn!(group = %self.spec().group, from = node, ?kept, "replica replaced");
         Ok(kept)
     }

@@ -243,7 +243,7 @@ impl UntypedReplica {
         stats::count(stats::UNREADABLE_ENTRIES, self.inner.shared.factory().type_name());
         if !self.inner.warned_unreadable.swap(true, Ordering::Relaxed) {
             let (group, message) = (&self.inner.spec.group, format!("this node falls behind, because {unreadable}"));
-            self.inner.shared.guards.findings.lock().insert("program_too_old", message);
+            self.inner.shared.guards.state.lock().findings.insert("program_too_old", message);
             tracing::error!(%group, %unreadable, "entries rejected: run the newer program on this node");
         }
     }

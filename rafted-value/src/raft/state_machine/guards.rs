@@ -34,9 +34,9 @@ impl ValueCopy {
 
 #[derive(Default)]
 pub(crate) struct Guards {
-    /// Whether `stops` may have an entry. This saves a lock for most entries.
+    /// Whether `state` may have a recorded digest or a wanted copy. This saves a lock for most entries.
     has_stops: AtomicBool,
-    stops: Mutex<Stops>,
+    pub(crate) state: Mutex<GuardState>,
     /// Whether the group has ever applied the result of a command that ran on the leader.
     pub(crate) has_results: AtomicBool,
     /// The number of entries up to the last one that may have run the user's code here, although that code should run
@@ -52,10 +52,6 @@ pub(crate) struct Guards {
     pub(crate) resized: Notify,
     /// Whether this replica has logged a command without its result, although it should run only on the leader.
     pub(crate) awaits_results: AtomicBool,
-    /// The messages for this replica's health, by their codes.
-    pub(crate) findings: Mutex<BTreeMap<&'static str, String>>,
-    /// Why the last attempt to compute a digest has failed.
-    pub(crate) not_compared: Mutex<Option<NotCompared>>,
     /// Notified when a new digest must be written to the disk.
     pub(crate) recorded: Notify,
 }
@@ -77,7 +73,11 @@ impl Guards {
 }
 
 #[derive(Default)]
-struct Stops {
+pub(crate) struct GuardState {
+    /// The messages for this replica's health, by their codes.
+    pub(crate) findings: BTreeMap<&'static str, String>,
+    /// Why the last attempt to compute a digest has failed.
+    pub(crate) not_compared: Option<NotCompared>,
     /// The digest that an earlier process has recorded.
     recorded: Option<Digest>,
     /// The index of the entry after which a copy is wanted.
@@ -87,14 +87,14 @@ struct Stops {
 impl Shared {
     /// Makes the replay check this digest when it reaches its position.
     pub(crate) fn expect_digest(&self, digest: Digest) {
-        self.guards.stops.lock().recorded = Some(digest);
+        self.guards.state.lock().recorded = Some(digest);
         self.guards.has_stops.store(true, Ordering::Release);
     }
 
     /// Whether the replay has not passed the recorded digest yet.
     pub(crate) fn awaits_digest(&self) -> bool {
         let applied = *self.applied.borrow();
-        self.guards.stops.lock().recorded.is_some_and(|digest| digest.position.index >= applied)
+        self.guards.state.lock().recorded.is_some_and(|digest| digest.position.index >= applied)
     }
 
     /// Requests a copy of the value after the entry `index`. The channel closes if that entry has been passed, or if
@@ -103,7 +103,7 @@ impl Shared {
         let ((sender, copy), state) = (oneshot::channel(), self.state.read());
         match state.meta.last_log_id.map(|id| id.index).cmp(&Some(index)) {
             std::cmp::Ordering::Less => {
-                self.guards.stops.lock().wanted = Some((index, sender));
+                self.guards.state.lock().wanted = Some((index, sender));
                 self.guards.has_stops.store(true, Ordering::Release);
             }
             std::cmp::Ordering::Equal => drop(self.copy(&state).map(|copy| sender.send(copy))),
@@ -124,7 +124,7 @@ impl Shared {
             return Ok(());
         }
         let (recorded, wanted) = {
-            let mut stops = self.guards.stops.lock();
+            let mut stops = self.guards.state.lock();
             let due =
                 (stops.recorded.take_if(|it| it.position.index <= index), stops.wanted.take_if(|it| it.0 <= index));
             self.guards.has_stops.store(stops.recorded.is_some() || stops.wanted.is_some(), Ordering::Release);
@@ -148,7 +148,7 @@ impl Shared {
              instead, the new code rewrites acknowledged data"
         );
         tracing::error!(group = %self.group, reason, "replica stopped");
-        self.guards.findings.lock().insert("replay_differs", reason.clone());
+        self.guards.state.lock().findings.insert("replay_differs", reason.clone());
         Err(io::Error::new(CONTRADICTION, reason))
     }
 
@@ -164,7 +164,7 @@ impl Shared {
                 ("replicas_may_differ", format!("a command of an older version has stored newer data ({error})"))
             }
         };
-        if self.guards.findings.lock().insert(code, format!("{message}. {advice}")).is_some() {
+        if self.guards.state.lock().findings.insert(code, format!("{message}. {advice}")).is_some() {
             return;
         }
         match reset {
