@@ -154,11 +154,15 @@ struct RunningReplica {
     warned_unreadable: AtomicBool,
     participation: Participation,
     standalone: Standalone,
+    state: Mutex<RunningState>,
+}
+
+struct RunningState {
     /// Set while this replica leads but no majority has answered it yet. Contains the term, and the time on the store's
     /// monotonic clock at which this condition was first seen.
-    waiting_for_quorum: Mutex<Option<(u64, Duration)>>,
+    waiting_for_quorum: Option<(u64, Duration)>,
     /// The replica's tasks, such as the proposer. They end when the replica is dropped.
-    tasks: Mutex<JoinSet<()>>,
+    tasks: JoinSet<()>,
 }
 
 impl UntypedReplica {
@@ -475,7 +479,7 @@ impl UntypedReplica {
             if let Err(error) = self.inner.raft.shutdown().await {
                 tracing::warn!(group = %self.inner.spec.group, %error, "replica did not stop cleanly");
             }
-            let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());
+            let mut tasks = std::mem::take(&mut self.inner.state.lock().tasks);
             tasks.shutdown().await;
             self.inner.shared.leave_forms();
         }

@@ -163,8 +163,7 @@ impl UntypedReplica {
             warned_unreadable: AtomicBool::new(false),
             participation: Participation::new(rejoin_state),
             standalone: Standalone::new(store.was_admitted(replica), clock.monotonic()),
-            waiting_for_quorum: Mutex::default(),
-            tasks: Mutex::new(tasks),
+            state: Mutex::new(super::RunningState { waiting_for_quorum: None, tasks }),
         };
         Ok(Self { inner: Arc::new(inner) })
     }

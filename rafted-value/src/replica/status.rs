@@ -94,16 +94,15 @@ impl UntypedReplica {
     /// Whether the replica considers itself the leader, but has lost contact with a majority or has not reached one
     /// yet.
     pub fn is_unanswered(&self) -> bool {
-        let status = self.status();
-        let waiting = self.inner.waiting_for_quorum.lock();
-        status.role == Role::Isolated || waiting.is_some()
+        let role = self.status().role;
+        role == Role::Isolated || self.inner.state.lock().waiting_for_quorum.is_some()
     }
 
     /// How long this leader has waited for its first answer from a majority. Zero if it has that answer, or does not
     /// lead.
     fn quorum_wait_time(&self, metrics: &Metrics) -> Duration {
         let now = self.inner.store.clock().monotonic();
-        let mut waiting = self.inner.waiting_for_quorum.lock();
+        let waiting = &mut self.inner.state.lock().waiting_for_quorum;
         if metrics.state != ServerState::Leader || metrics.last_quorum_acked.is_some() {
             *waiting = None;
             return Duration::ZERO;
