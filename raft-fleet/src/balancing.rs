@@ -52,7 +52,7 @@ pub(crate) async fn balance(node: Arc<Node>) {
             if *node.cluster_role.leads.borrow() != Some(led) {
                 break;
             }
-            let is_wanted = !node.balancing.weighers.lock().is_empty();
+            let is_wanted = !node.local.lock().balancing.weighers.is_empty();
             if is_wanted && pass(&node, &mut survey).await {
                 busy_until = Instant::now() + CALM_INTERVAL;
             }
@@ -83,7 +83,7 @@ async fn pass(node: &Node, survey: &mut Survey) -> bool {
     }
     view.nodes().filter(|(name, _)| !node.is_here(name)).for_each(|(name, _)| node.cast(name, &report));
     let is_moving = !report.moves.is_empty();
-    node.balancing.set_report(report);
+    node.local.lock().balancing.set_report(report);
     is_moving
 }
 

@@ -1,10 +1,9 @@
 //! A node's part in balancing: how its program weighs groups, and what the planner has told it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::info::LedGroup;
@@ -34,40 +33,29 @@ pub(crate) type Weigher = Arc<dyn Fn(&LedGroup) -> Option<Weight> + Send + Sync>
 
 #[derive(Default)]
 pub(crate) struct BalancingState {
-    pub(crate) weighers: Mutex<Vec<Weigher>>,
-    pub(crate) first_weighed: OnceLock<Instant>,
-    report: Mutex<Option<(Instant, Arc<BalanceReport>)>>,
-    pub(crate) preferred_leaders: PreferredLeaders,
+    pub(crate) weighers: Vec<Weigher>,
+    pub(crate) first_weighed: Option<Instant>,
+    report: Option<(Instant, Arc<BalanceReport>)>,
+    /// The leaders that the program has chosen with `Fleet::prefer_leaders`, by group. Any other group should be led by
+    /// the first of the nodes that are assigned to hold its replicas.
+    pub(crate) preferred_leaders: BTreeMap<String, String>,
 }
 
 impl BalancingState {
-    pub(crate) fn set_report(&self, report: BalanceReport) {
-        *self.report.lock() = Some((Instant::now(), Arc::new(report)));
+    pub(crate) fn set_report(&mut self, report: BalanceReport) {
+        self.report = Some((Instant::now(), Arc::new(report)));
     }
 
     pub(crate) fn report(&self) -> Arc<BalanceReport> {
-        let report = self.report.lock().clone();
+        let report = self.report.clone();
         report.filter(|(at, _)| at.elapsed() < REPORT_LIFETIME).map(|(_, report)| report).unwrap_or_default()
     }
-}
 
-/// The leaders that the program has chosen with `Fleet::prefer_leaders`, by group. Any other group should be led by the
-/// first of the nodes that are assigned to hold its replicas.
-#[derive(Debug, Default)]
-pub(crate) struct PreferredLeaders {
-    by_group: Mutex<BTreeMap<String, String>>,
-}
-
-impl PreferredLeaders {
-    /// Replaces all preferences. Returns the groups whose preference has changed.
-    pub(crate) fn replace(&self, leaders: BTreeMap<String, String>) -> Vec<String> {
-        let mut by_group = self.by_group.lock();
-        let before = std::mem::replace(&mut *by_group, leaders);
-        let groups: BTreeSet<&String> = before.keys().chain(by_group.keys()).collect();
-        groups.into_iter().filter(|group| before.get(*group) != by_group.get(*group)).cloned().collect()
-    }
-
-    pub(crate) fn of(&self, group: &str) -> Option<String> {
-        self.by_group.lock().get(group).cloned()
+    /// Replaces all preferred leaders. Returns the groups whose preference has changed.
+    pub(crate) fn prefer(&mut self, leaders: BTreeMap<String, String>) -> Vec<String> {
+        let before = std::mem::replace(&mut self.preferred_leaders, leaders);
+        let after = &self.preferred_leaders;
+        let groups: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
+        groups.into_iter().filter(|group| before.get(*group) != after.get(*group)).cloned().collect()
     }
 }

@@ -469,7 +469,8 @@ impl Fleet {
     #[doc(hidden)]
     pub fn prefer_leaders(&self, leaders: BTreeMap<String, String>) {
         let node = self.node();
-        for group in node.balancing.preferred_leaders.replace(leaders) {
+        let changed = node.local.lock().balancing.prefer(leaders);
+        for group in changed {
             for hosted in node.replicas.all_of_group(&group) {
                 node.replicas.dirty.mark(hosted.id());
             }

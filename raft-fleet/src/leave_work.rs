@@ -19,16 +19,21 @@ type Work = Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
 
 #[derive(Default)]
 pub(crate) struct LeaveWork {
-    works: Mutex<Vec<Work>>,
+    state: Mutex<LeaveState>,
     /// Held during `run`, so that a second call waits for the first.
     run_lock: tokio::sync::Mutex<()>,
+}
+
+#[derive(Default)]
+struct LeaveState {
+    works: Vec<Work>,
     /// The start time of the last drain whose work has finished. The time is in *log time*, the cluster's own clock.
-    done_for: Mutex<Option<u64>>,
+    done_for: Option<u64>,
 }
 
 impl LeaveWork {
     pub(crate) fn add(&self, work: Work) {
-        self.works.lock().push(work);
+        self.state.lock().works.push(work);
     }
 
     /// Runs all registered work concurrently, and waits for it to finish. Cancels the work that is still running when
@@ -37,7 +42,7 @@ impl LeaveWork {
         let working = async {
             let _guard = self.run_lock.lock().await;
             let mut tasks = JoinSet::new();
-            let works = self.works.lock().clone();
+            let works = self.state.lock().works.clone();
             for work in works {
                 tasks.spawn(work());
             }
@@ -55,11 +60,11 @@ impl LeaveWork {
     /// Runs all work for the drain that began at the log time `since`.
     pub(crate) async fn run_for_drain(&self, since: u64) {
         self.run(MAX_WORK_BEFORE_DRAINED).await;
-        *self.done_for.lock() = Some(since);
+        self.state.lock().done_for = Some(since);
     }
 
     pub(crate) fn is_done_for(&self, since: u64) -> bool {
-        *self.done_for.lock() == Some(since)
+        self.state.lock().done_for == Some(since)
     }
 }
 

@@ -52,23 +52,35 @@ pub(crate) enum Progress {
     Failed(NodeFailure),
 }
 
-/// The latest confirmation that this node's replica of the cluster group is a voter. The cluster group is the Raft
-/// group that stores which nodes and groups exist. Confirmations come from that group's leader. This type stores the
-/// replica, its term, and the time of the confirmation.
-#[derive(Debug, Default)]
-pub(crate) struct Confirmed {
-    last: Mutex<Option<(ReplicaId, u64, Instant)>>,
+/// The small parts of a node's state that change. No code calls out or takes another lock while it holds their lock.
+pub(crate) struct LocalState {
+    /// The attributes that the node will send with its next registration. In addition to these, the registration
+    /// contains an attribute that is generated from [`Profile::upgrade_state`].
+    pub(crate) attributes: BTreeMap<String, String>,
+    /// Why the node is not a part of its cluster yet.
+    pub(crate) waiting_reason: Option<String>,
+    waiting_log: LogBackoff,
+    /// The replica of the cluster group, its term, and the time at which that group's leader last confirmed that the
+    /// replica votes. The cluster group is the Raft group that stores which nodes and groups exist.
+    pub(crate) confirmed: Option<(ReplicaId, u64, Instant)>,
+    pub(crate) balancing: BalancingState,
 }
 
-impl Confirmed {
-    pub(crate) fn set(&self, replica: ReplicaId, term: u64) {
-        *self.last.lock() = Some((replica, term, Instant::now()));
+impl LocalState {
+    pub(crate) fn new(attributes: BTreeMap<String, String>) -> Self {
+        let (waiting_log, balancing) = (LogBackoff::after(WAIT_BEFORE_LOG), BalancingState::default());
+        Self { attributes, waiting_reason: None, waiting_log, confirmed: None, balancing }
     }
 
     /// Returns how long ago the confirmation came, if it was for this replica in this term.
-    pub(crate) fn elapsed(&self, replica: ReplicaId, term: u64) -> Option<Duration> {
-        let last = *self.last.lock();
-        last.filter(|(id, at, _)| (*id, *at) == (replica, term)).map(|(_, _, since)| since.elapsed())
+    pub(crate) fn since_confirmation(&self, replica: ReplicaId, term: u64) -> Option<Duration> {
+        self.confirmed.filter(|(id, at, _)| (*id, *at) == (replica, term)).map(|(_, _, since)| since.elapsed())
+    }
+
+    /// Records that the node does not wait any more.
+    pub(crate) fn end_waiting(&mut self) {
+        self.waiting_log.next(Instant::now().into_std(), None);
+        self.waiting_reason = None;
     }
 }
 
@@ -84,9 +96,6 @@ pub(crate) struct Profile {
     pub(crate) zone: String,
     /// The address at which other nodes reach this one.
     pub(crate) address: SocketAddr,
-    /// The attributes that the node will send with its next registration. In addition to these, the registration
-    /// contains an attribute that is generated from the field `upgrade_state`.
-    pub(crate) attributes: Mutex<BTreeMap<String, String>>,
     /// The names of the value types that this node's program has registered.
     pub(crate) types: BTreeSet<String>,
     /// Whether this node immediately replaces an unreachable node with the same name, instead of waiting until that
@@ -104,7 +113,6 @@ pub(crate) struct Joining {
     pub(crate) role: BootstrapRole,
     /// This node's settings for creating a new cluster. The field `members` is not filled in here.
     pub(crate) plan: BootstrapPlan,
-    pub(crate) waiting: Waiting,
     pub(crate) advice: Advice,
     /// The number of nodes with which a new cluster begins. The number is used only if this process helps to create the
     /// cluster.
@@ -121,40 +129,6 @@ impl Joining {
     }
 }
 
-/// Why a node is not a part of its cluster yet.
-pub(crate) struct Waiting {
-    reason: Mutex<Option<String>>,
-    log: Mutex<LogBackoff>,
-}
-
-impl Default for Waiting {
-    fn default() -> Self {
-        Self { reason: Mutex::default(), log: Mutex::new(LogBackoff::after(WAIT_BEFORE_LOG)) }
-    }
-}
-
-impl Waiting {
-    /// Sets the reason for waiting. If `is_logged` is set, also logs the reason, at growing intervals.
-    pub(crate) fn set(&self, node: &NodeName, reason: String, is_logged: bool) {
-        let what = is_logged.then_some(reason.as_str());
-        let next = self.log.lock().next(Instant::now().into_std(), what);
-        if let Some(next) = next {
-            tracing::warn!(%node, "{reason}; next report in {:?}", next.again_in);
-        }
-        *self.reason.lock() = Some(reason);
-    }
-
-    /// Records that the node does not wait any more.
-    pub(crate) fn end(&self) {
-        self.log.lock().next(Instant::now().into_std(), None);
-        *self.reason.lock() = None;
-    }
-
-    pub(crate) fn reason(&self) -> Option<String> {
-        self.reason.lock().clone()
-    }
-}
-
 /// How long a reason to wait must last before it is logged.
 const WAIT_BEFORE_LOG: Duration = Duration::from_secs(2);
 
@@ -164,8 +138,6 @@ pub(crate) struct ClusterRole {
     /// After a restart, this gate keeps the node's replica of the cluster group from sending and receiving messages.
     /// The gate opens once the node has verified that its data directory is not an older copy.
     pub(crate) gate: Gate,
-    /// When the leader of the cluster group last confirmed that this node's replica votes.
-    pub(crate) confirmed: Confirmed,
     /// Set while this node leads the cluster group.
     pub(crate) leads: watch::Sender<Option<Leadership>>,
 }
@@ -200,7 +172,7 @@ pub(crate) struct Node {
     pub(crate) view: Arc<View>,
     pub(crate) leaders: Arc<Leaders>,
     pub(crate) leaderless: Leaderless,
-    pub(crate) balancing: BalancingState,
+    pub(crate) local: Mutex<LocalState>,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) waking: Arc<WakeQueue>,
     pub(crate) access: Arc<Access>,
@@ -212,10 +184,20 @@ impl Node {
         self.name.as_str() == node
     }
 
+    /// Records why the node is not a part of its cluster yet. If `is_logged` is set, also logs the reason, at growing
+    /// intervals.
+    pub(crate) fn set_waiting(&self, reason: String, is_logged: bool) {
+        let next = self.local.lock().waiting_log.next(Instant::now().into_std(), is_logged.then_some(reason.as_str()));
+        if let Some(next) = next {
+            tracing::warn!(node = %self.name, "{reason}; next report in {:?}", next.again_in);
+        }
+        self.local.lock().waiting_reason = Some(reason);
+    }
+
     /// Returns the nodes to which the replicas of a group are assigned, the preferred leader first.
     pub(crate) fn places<'a>(&self, view: &'a Cluster, group: &str, replicas: u32) -> Vec<&'a str> {
         let mut places = view.places(group, replicas);
-        let preferred = self.balancing.preferred_leaders.of(group);
+        let preferred = self.local.lock().balancing.preferred_leaders.get(group).cloned();
         let preferred = preferred.and_then(|node| places.iter().position(|place| *place == node));
         if let Some(at) = preferred {
             places[..=at].rotate_right(1);

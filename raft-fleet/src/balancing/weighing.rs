@@ -19,7 +19,8 @@ const MAX_GROUPS: usize = 16_384;
 const PAUSE_AFTER_RESTART: Duration = Duration::from_secs(60);
 
 pub(crate) async fn weigh(node: &Node) -> Weights {
-    let (weighers, mut led) = (node.balancing.weighers.lock().clone(), node.replicas.all());
+    let weighers = node.local.lock().balancing.weighers.clone();
+    let mut led = node.replicas.all();
     led.retain(|hosted| !hosted.is_cluster() && hosted.replica.leads());
     // The standard library knows the limit of a cgroup, and reads files for it.
     let measure = move || {
@@ -27,7 +28,8 @@ pub(crate) async fn weigh(node: &Node) -> Weights {
         (std::thread::available_parallelism().map_or(1, NonZeroUsize::get) as u32, groups)
     };
     let (cores, groups) = spawn_blocking(measure).await.unwrap_or_else(|_| (1, Vec::new()));
-    let is_recent = node.balancing.first_weighed.get_or_init(Instant::now).elapsed() < PAUSE_AFTER_RESTART;
+    let is_recent =
+        node.local.lock().balancing.first_weighed.get_or_insert_with(Instant::now).elapsed() < PAUSE_AFTER_RESTART;
     let has_restarted = is_recent && node.store.starts().iter().len() > 1;
     Weights { has_restarted, cores, disk: disk_space(&node.store).await, groups }
 }

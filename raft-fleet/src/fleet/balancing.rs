@@ -28,7 +28,7 @@ impl Fleet {
     /// # }
     /// ```
     pub fn balance(&self, weigh: impl Fn(&LedGroup) -> Option<Weight> + Send + Sync + 'static) {
-        self.node().balancing.weighers.lock().push(Arc::new(weigh));
+        self.node().local.lock().balancing.weighers.push(Arc::new(weigh));
     }
 
     /// Pauses or resumes [balancing](Fleet::balance) in the whole cluster, also across restarts. Copies that have begun
@@ -53,7 +53,7 @@ impl Fleet {
     /// The planner's last report, which is up to ten seconds old. It is empty while nothing is balanced.
     #[doc(hidden)]
     pub fn balance_report(&self) -> Arc<BalanceReport> {
-        self.node().balancing.report()
+        self.node().local.lock().balancing.report()
     }
 
     /// If this node leads a group that every request needs, gives it as many replicas as the cluster group has. A group

@@ -30,7 +30,7 @@ use crate::error::FleetError;
 use crate::fleet::{Fleet, Types};
 use crate::fleet::{lifecycle, stored_types};
 use crate::messages::{BootstrapPlan, CLIENTS_MAILBOX, FLEET_MAILBOX, NodeStart, RAFT_MAILBOX};
-use crate::node_context::{ClusterRole, Joining, Lifecycle, Node, Profile, Waiting};
+use crate::node_context::{ClusterRole, Joining, Lifecycle, LocalState, Node, Profile};
 use crate::node_membership::join::CLUSTER_TYPE;
 use crate::node_rpc::client_service;
 use crate::node_rpc::node_service;
@@ -477,7 +477,6 @@ impl FleetBuilder {
             contacts,
             role,
             plan,
-            waiting: Waiting::default(),
             advice: self.advice,
             expected_nodes: self.bootstrap_expect.unwrap_or(1) as usize,
             is_founder: AtomicBool::new(false),
@@ -485,7 +484,6 @@ impl FleetBuilder {
         let profile = Profile {
             zone: self.zone,
             address,
-            attributes: Mutex::new(self.attributes),
             types: self.types.factories.keys().cloned().collect(),
             replace: self.replace || matches!(self.storage, Some(Storage::Memory)),
             upgrade_state: OwnUpgradeState::new(forms, self.is_upgraded),
@@ -508,7 +506,7 @@ impl FleetBuilder {
             disk_faults: DiskFaults::default(),
             purges: Purges::default(),
             imports: Default::default(),
-            balancing: Default::default(),
+            local: Mutex::new(LocalState::new(self.attributes)),
             replicas,
             waking,
             access: Arc::new(access),

@@ -29,7 +29,7 @@ impl Fleet {
     pub fn waits_for(&self) -> Option<String> {
         let node = self.node();
         if !node.is_running() {
-            return node.joining.waiting.reason();
+            return node.local.lock().waiting_reason.clone();
         }
         let view = node.view.get();
         let names: Vec<&str> = view.nodes().map(|(name, _)| name.as_str()).collect();
@@ -103,7 +103,7 @@ fn change(node: &Node, changes: &BTreeMap<&str, Option<&str>>) -> Result<(), Att
     if changes.contains_key(upgrade::ATTRIBUTE) {
         return Err(AttributeError::Reserved { key: upgrade::ATTRIBUTE.to_owned() });
     }
-    let mut attributes = node.profile.attributes.lock();
+    let attributes = &mut node.local.lock().attributes;
     let mut changed = attributes.clone();
     for (&key, value) in changes {
         match value {

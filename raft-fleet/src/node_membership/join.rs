@@ -57,7 +57,7 @@ pub(crate) async fn join(node: &Node) -> Result<(), NodeFailure> {
         }
         match state {
             Bootstrap::Member { .. } => {
-                node.joining.waiting.end();
+                node.local.lock().end_waiting();
                 return Ok(());
             }
             Bootstrap::Decided { members, .. } => {

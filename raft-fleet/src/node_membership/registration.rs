@@ -45,7 +45,7 @@ pub(crate) async fn register(node: &Node) -> Result<(), NodeFailure> {
     read_upgrade_state(node).await?;
     let index = register_until_done(node).await?;
     node.view.reach(index).await;
-    node.joining.waiting.end();
+    node.local.lock().end_waiting();
     start_replicas(node).await;
     node.lifecycle.progress.send_if_modified(|progress| {
         let joining = *progress == Progress::Joining;
@@ -135,7 +135,7 @@ async fn register_until_done(node: &Node) -> Result<u64, NodeFailure> {
                     if !std::mem::replace(&mut has_warned, true) {
                         tracing::warn!(node = %node.name, "{reason}");
                     }
-                    node.joining.waiting.set(&node.name, reason, false);
+                    node.set_waiting(reason, false);
                 }
                 let in_use_for = in_use_since.map_or(Duration::ZERO, |since| since.elapsed());
                 if let Some(failure) = final_failure(refusal, node.name.as_str(), in_use_for) {
@@ -210,7 +210,7 @@ fn registration(node: &Node) -> Registration {
 
 /// Returns the attributes that this node reports, including its upgrade state.
 pub(crate) fn attributes(node: &Node) -> BTreeMap<String, String> {
-    let mut attributes = node.profile.attributes.lock().clone();
+    let mut attributes = node.local.lock().attributes.clone();
     if let Some(upgrade_state) = node.profile.upgrade_state.get() {
         attributes.insert(upgrade::ATTRIBUTE.to_owned(), upgrade_state.to_string());
         let min = node.config.min_replicas();

@@ -60,7 +60,7 @@ pub(crate) async fn follow(node: &Arc<Node>) {
 /// notice when it is removed or cut off.
 fn own_voter(node: &Node) -> Option<Hosted> {
     let is_confirmed = |status: &Status| {
-        let elapsed = node.cluster_role.confirmed.elapsed(status.replica, status.term);
+        let elapsed = node.local.lock().since_confirmation(status.replica, status.term);
         elapsed.is_some_and(|elapsed| elapsed < CONFIRMED_FOR)
     };
     candidates(node).find(|(_, status)| is_confirmed(status)).map(|(hosted, _)| hosted)
@@ -78,11 +78,11 @@ fn candidates(node: &Node) -> impl Iterator<Item = (Hosted, Status)> {
 /// the leader for a new one first.
 async fn confirm_own(node: &Node) -> Option<Hosted> {
     for (hosted, status) in candidates(node) {
-        let elapsed = node.cluster_role.confirmed.elapsed(status.replica, status.term);
+        let elapsed = node.local.lock().since_confirmation(status.replica, status.term);
         let is_fresh = elapsed.is_some_and(|elapsed| elapsed < CONFIRMED_FOR / 2);
         if is_fresh || status.role == Role::Leader || leader_confirms(node, &status).await {
             if !is_fresh {
-                node.cluster_role.confirmed.set(status.replica, status.term);
+                node.local.lock().confirmed = Some((status.replica, status.term, Instant::now()));
             }
             return Some(hosted);
         }

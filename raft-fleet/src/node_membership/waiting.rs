@@ -71,7 +71,7 @@ pub(crate) async fn report_bootstrap(node: &Node, since: Instant, tried: &Contac
     }
     // Log the reason only if some node has answered. If none has answered, the code that searches for other nodes
     // (`discovery/seeds.rs`) already logs the problem.
-    node.joining.waiting.set(&node.name, reason, tried.answered);
+    node.set_waiting(reason, tried.answered);
 }
 
 /// Returns the name of the node that answers at `address`. The result may be this node's own name.
@@ -92,7 +92,7 @@ async fn node_at(node: &Node, address: &str) -> Option<String> {
 /// node knows them.
 pub(crate) fn report_majority(node: &Node, voters: BTreeSet<String>) {
     let up: BTreeSet<String> = node.connected_peers().into_iter().chain([node.name.to_string()]).collect();
-    node.joining.waiting.set(&node.name, majority_reason(node.name.as_str(), &voters, &up), true);
+    node.set_waiting(majority_reason(node.name.as_str(), &voters, &up), true);
 }
 
 fn majority_reason(name: &str, voters: &BTreeSet<String>, up: &BTreeSet<String>) -> String {

@@ -82,7 +82,7 @@ async fn answer(node: Arc<Node>, incoming: Incoming) {
         AskVerified::TYPE => on_sync(incoming, |request| verification::answer(&node, request)),
         AskWeights::TYPE => on(incoming, |_: AskWeights| weigh(&node)).await,
         BalanceReport::TYPE => {
-            incoming.decode().map_err(|error| error.to_string()).map(|it| node.balancing.set_report(it))
+            incoming.decode().map_err(|error| error.to_string()).map(|it| node.local.lock().balancing.set_report(it))
         }
         AskHeld::TYPE => on_sync(incoming, |request: AskHeld| held(&node, request.replicas)),
         AskImport::TYPE => serve_import(&node, incoming).await,
