@@ -1,7 +1,7 @@
 //! [Metrics]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/metrics.md#transport
 //! [Performance]: https://github.com/dist-agent/dist-agent/blob/main/docs/performance.md
 //! [Security]: https://github.com/dist-agent/dist-agent/blob/main/docs/operate/security.md
-//! [Attributes]: https://github.com/dist-agent/dist-agent/blob/main/batched-comm/types/README.md
+//! [Attributes]: https://github.com/dist-agent/dist-agent/blob/main/batched-comm/versioned-types/README.md
 #![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
 
 #[cfg(any(test, fuzzing))]

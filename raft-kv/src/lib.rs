@@ -1,4 +1,4 @@
-//! [Attributes]: https://github.com/dist-agent/dist-agent/blob/main/batched-comm/types/README.md
+//! [Attributes]: https://github.com/dist-agent/dist-agent/blob/main/batched-comm/versioned-types/README.md
 //! [Shards]: https://github.com/dist-agent/dist-agent/blob/main/docs/operate/sharding.md#how-a-shard-splits
 //! [Policy]: https://github.com/dist-agent/dist-agent/blob/main/docs/operate/sharding.md#policy
 //! [Limits]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/limits.md#keyspaces

@@ -1,4 +1,4 @@
-//! Builds and tests the packages for pip and npm, with the scripts in `dist-agent/clients/node`. The scripts are in
+//! Builds and tests the packages for pip and npm, with the scripts in `dist-agent/packages`. The scripts are in
 //! Python, because its standard library can write all formats of these packages.
 
 use std::{path::Path, process::Command};
@@ -21,6 +21,6 @@ pub(super) fn check() -> Result<()> {
 
 fn script(name: &str) -> Command {
     let mut python = Command::new("python3");
-    python.arg(workspace::root().join("dist-agent/clients/node").join(name));
+    python.arg(workspace::root().join("dist-agent/packages").join(name));
     python
 }

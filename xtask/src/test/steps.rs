@@ -199,7 +199,7 @@ pub(super) const RUNNING_STEPS: &[Step] = &[
         name: "packages for pip and npm",
         tier: Tier::Full,
         needs: PYTHON_AND_NODE,
-        work: Work::Script { words: &["python3", "dist-agent/clients/node/check.py"] },
+        work: Work::Script { words: &["python3", "dist-agent/packages/check.py"] },
     },
     Step {
         name: "the web page in a browser",

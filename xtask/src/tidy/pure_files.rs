@@ -22,7 +22,7 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "batched-comm/types",
+        "batched-comm/versioned-types",
         &["part.rs", "reader.rs", "writer.rs", "layout.rs", "record.rs", "difference.rs", "description.rs", "hash.rs"],
     ),
     (
@@ -185,7 +185,7 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
     ),
     ("quota", &["bucket.rs", "meter.rs", "calendar.rs", "ledger.rs", "error.rs", "reservation.rs"]),
     ("dist-agent", &["node/modules/timer.rs", "node/http/readiness.rs", "node/measuring/history.rs"]),
-    ("dist-agent/client", &["call.rs", "events.rs", "leader.rs"]),
+    ("dist-agent/clients/rust", &["call.rs", "events.rs", "leader.rs"]),
     (
         "dist-agent/core",
         &[

@@ -77,7 +77,7 @@ const HTTP_AND_JSON: &[&str] = &[
     "dist-agent/api/",
     "dist-agent/app/",
     "dist-agent/backup/",
-    "dist-agent/client/",
+    "dist-agent/clients/rust/",
     "dist-agent/core/src/node_support",
     "dist-agent/core/src/agent/methods",
     "dist-agent/core/src/agents/finding/by_fields",

@@ -1,6 +1,6 @@
 """Packs a node program and both clients into FOLDER/pip and FOLDER/npm. `cargo xtask dist` runs this script.
 
-    python3 dist-agent/clients/node/pack.py PROGRAM FOLDER
+    python3 dist-agent/packages/pack.py PROGRAM FOLDER
 
 The folder `licenses` and the bill of materials lie beside PROGRAM, as in the release archive. Without them, the
 packages with the program are marked private, so that you can try them but not publish them.

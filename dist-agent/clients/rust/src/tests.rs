@@ -156,7 +156,7 @@ fn name(problem: &Problem) -> &'static str {
 
 #[test]
 fn every_case_of_the_clients_holds() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../clients/cases.json");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../cases.json");
     let cases: Value = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
     // `ctl` builds these requests itself, so its own tests cover them.
     let is_of_ctl = |call: &str| call == "listen" || call.ends_with("dead_letters");
@@ -196,7 +196,7 @@ fn every_case_of_the_clients_holds() {
 
 #[test]
 fn every_search_for_the_leader_holds() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../clients/cases.json");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../cases.json");
     let cases: Value = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
     for (name, steps) in cases["leader_searches"].as_object().unwrap() {
         let (mut search, start) = (LeaderSearch::default(), Instant::now());

@@ -1,7 +1,7 @@
 """Tries the packages for pip and npm as a new user would: in an empty folder, and without cargo on the `PATH`.
 
-    python3 dist-agent/clients/node/check.py target/dist
-    DIST_AGENT_PROGRAM=target/debug/dist-agent python3 dist-agent/clients/node/check.py
+    python3 dist-agent/packages/check.py target/dist
+    DIST_AGENT_PROGRAM=target/debug/dist-agent python3 dist-agent/packages/check.py
 
 The first form tries the packages in a folder, with a time limit. `cargo xtask dist --check` runs it. The second form
 packs an existing program first. It has no time limit, because CI runs it with a debug program on a busy machine.
