@@ -29,7 +29,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-ROOT = HERE.parents[2]
+ROOT = HERE.parents[1]
 PROJECT = tomllib.loads((ROOT / "Cargo.toml").read_text("utf-8"))["workspace"]["package"]
 VERSION: str = PROJECT["version"]
 
@@ -234,7 +234,7 @@ def pack_clients(pip: Path, npm: Path) -> None:
     ]
     with tempfile.TemporaryDirectory(prefix="dist-agent-clients-") as copy:
         built = shutil.ignore_patterns("node_modules", "dist", "build", "__pycache__", ".*_cache")
-        shutil.copytree(HERE.parent, copy, ignore=built, dirs_exist_ok=True)
+        shutil.copytree(HERE.parent / "clients", copy, ignore=built, dirs_exist_ok=True)
         for client, command in steps:
             ran = subprocess.run(command, cwd=Path(copy, client), capture_output=True, text=True)
             if ran.returncode != 0:
