@@ -27,7 +27,6 @@ mod http;
 mod measuring;
 mod certificates;
 mod host_names;
-mod followed_file;
 mod traces;
 mod threads;
 mod current_task;
@@ -53,9 +52,9 @@ use self::json::codec::Codecs;
 use self::own_code::OwnCode;
 
 pub use self::http::EndUser;
-pub use self::http::auth::{SignError, UserGrant};
 pub use self::json::codec::HttpAgent;
 pub use self::own_code::NodeHandle;
+pub use dist_agent_auth::{SignError, UserGrant};
 
 /// The web framework for the routes of [`NodeBuilder::router`], in the version that the node uses.
 pub use axum;

@@ -11,6 +11,8 @@ pub mod routes;
 mod route;
 #[cfg(feature = "json")]
 pub mod bodies;
+#[cfg(feature = "json")]
+mod command_name;
 pub mod headers;
 #[cfg(feature = "time")]
 pub mod time;
@@ -24,6 +26,7 @@ pub use crate::location::{Location, without_secrets};
 pub use crate::{code::Code, refusal::RefusalReason, role::Role};
 #[cfg(feature = "json")]
 pub use crate::{
+    command_name::name_in,
     openapi::{openapi, portable_schema},
     route::{Call, Endpoint, Route, escaped},
 };

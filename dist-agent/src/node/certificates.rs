@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use dist_agent_auth::followed_file::follow;
 use batched_comm::error::IdentityError;
 use batched_comm::{Endpoint, Identity, tls};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
-use super::followed_file::follow;
 use super::settings::NodeArgs;
 
 /// The node logs warnings about a certificate that expires within this time. This leaves enough time to renew the

@@ -40,13 +40,13 @@ mod request;
 pub(crate) mod connections;
 mod sse;
 mod stream_limit;
-pub(crate) mod auth;
 mod dashboard;
 
 use std::pin::pin;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
+use dist_agent_auth::Clients;
 use axum::Router;
 use axum::extract::{MatchedPath, Request, State};
 use axum::handler::Handler;
@@ -65,7 +65,6 @@ use tokio::sync::watch;
 use tracing::Instrument as _;
 
 use self::answer::Returns;
-use self::auth::Clients;
 use super::http::state::Serving;
 use super::json::codec::Codecs;
 use super::measuring::Measurements;

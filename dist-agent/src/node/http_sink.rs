@@ -18,6 +18,7 @@ mod signature;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use dist_agent_api::name_in;
 use axum::body::Body;
 use dist_agent_api::bodies::MAX_BODY_BYTES;
 use dist_agent_core::agent::effects::{Delivery, NotDelivered, SinkAnswer};
@@ -34,7 +35,6 @@ use tokio::sync::watch;
 use self::connections::{Answer, BodyEnd, Connections};
 use self::options::{OptionsByName, SinkOptions};
 use super::json::codec::{Codec, Codecs, Integers};
-use super::json::command_names::name_in;
 use super::settings::{SinkArgs, SinkUrl};
 
 /// The default time limit for one call.

@@ -11,6 +11,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
+use dist_agent_auth::{Clients, SignError, UserGrant, sign};
 use axum::Router;
 use dist_agent_core::agent::module::panic_message;
 use dist_agent_core::agents::Agents;
@@ -24,7 +25,6 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
 use super::NodeBuilder;
-use super::http::auth::{Clients, SignError, UserGrant, sign};
 use super::http::own_routes;
 use super::http::state::Serving;
 

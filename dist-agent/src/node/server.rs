@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use dist_agent_auth::followed_file::combine;
+use dist_agent_auth::{Clients, follow};
 use batched_comm::Identity;
 use dist_agent_app::pool::Pool;
 use dist_agent_app::versions::{ReleaseRecord, TypeRecord};
@@ -23,9 +25,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio_rustls::TlsAcceptor;
 
 use super::certificates::{self, CertificateError};
-use super::followed_file::combine;
 use super::host_names::{UnknownHost, address_of};
-use super::http::auth::{Clients, follow};
 use super::http::call_routes::CallRoutes;
 use super::http::connections::{self, Routes};
 use super::http::for_tasks;

@@ -12,7 +12,6 @@ mod sinks;
 mod sink_url;
 mod sizes;
 mod times;
-pub(crate) mod toml_file;
 
 use std::net::SocketAddr;
 use std::num::NonZeroU64;

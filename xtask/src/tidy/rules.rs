@@ -76,6 +76,7 @@ const HTTP_AND_JSON: &[&str] = &[
     "dist-agent/Cargo.toml",
     "dist-agent/api/",
     "dist-agent/app/",
+    "dist-agent/auth/",
     "dist-agent/backup/",
     "dist-agent/clients/rust/",
     "dist-agent/core/src/node_support",

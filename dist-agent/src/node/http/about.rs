@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dist_agent_auth::{ApiClient};
+use dist_agent_api::Role;
 use axum::extract::{Request, State};
 use dist_agent_api::bodies::{ModuleList, ModuleRow, WhoAmI};
 use dist_agent_core::agents::nodes::modules_of;
@@ -11,7 +13,6 @@ use raft_fleet::info::{NodeInfo, NodeState};
 
 use super::Shared;
 use crate::node::http::answer::Answer;
-use crate::node::http::auth::{ApiClient, Role};
 use crate::node::json::{indexes, methods};
 
 /// Returns the client that sent the request, with its role and the quotas (tenants) that it may use. If the node was

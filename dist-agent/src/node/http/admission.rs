@@ -13,6 +13,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll};
 
+use dist_agent_auth::{ApiClient, Clients, UserRates};
+use dist_agent_api::Role;
 use axum::RequestExt as _;
 use axum::body::{Body, HttpBody};
 use axum::extract::{MatchedPath, RawPathParams, Request, State};
@@ -36,7 +38,6 @@ use super::cross_origin::Origins;
 use super::large_bodies::LargeBodies;
 use super::request::timeout_of;
 use super::{dashboard, sse};
-use crate::node::http::auth::{ApiClient, Clients, Role, UserRates};
 use crate::node::http::connections::{CertifiedNames, Delayed};
 
 pub use self::end_user::EndUser;

@@ -14,6 +14,7 @@ mod watching;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dist_agent_auth::Action;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -29,7 +30,6 @@ use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::http_error::ApiError;
 
 use super::Shared;
-use super::auth::Action;
 use super::leader_hint::LeaderHint;
 use super::request::{AgentPath, ApiCaller, ApiPath, ApiQuery, MaxAge, Options, Page, cursor};
 use super::state::Serving;

@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use dist_agent_auth::{ApiClient};
+use dist_agent_api::Role;
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, header};
@@ -16,7 +18,6 @@ use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 
 use super::admission::OwnClient;
-use super::auth::{ApiClient, Role};
 use super::sse;
 
 /// A response must fit into one line of the runner's pipe, together with its head.

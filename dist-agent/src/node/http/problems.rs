@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use dist_agent_auth::followed_file::not_reloaded;
 use dist_agent_api::bodies::{Problem, Severity};
 use dist_agent_api::time::rfc3339;
 use dist_agent_core::agents::data_limit::{FullNode, Size, full_nodes};
@@ -33,7 +34,6 @@ use rafted_value::stats::TimeCounts;
 use super::state::Serving;
 use super::stream_limit::StreamLimit;
 use super::upgrade;
-use crate::node::followed_file::not_reloaded;
 use crate::node::measuring::Measurements;
 use crate::node::measuring::history::quantile_ms;
 use crate::node::measuring::machine::{CertificateExpiry, DiskSpace, Usage};

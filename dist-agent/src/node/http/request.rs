@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use dist_agent_auth::{Action, User, from_hex};
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{FromRequestParts, Path, Query};
 use axum::http::request::Parts;
@@ -26,7 +27,6 @@ use raft_kv::limits::{MAX_KEPT_FOR, MIN_KEPT_FOR, REPLIES_KEPT_FOR};
 use rafted_value::LogTime;
 use serde::de::{Deserialize, DeserializeOwned, Deserializer};
 
-use super::auth::{Action, User, from_hex};
 use crate::node::json::codec::Integers;
 use crate::node::json::objects;
 

@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use dist_agent_auth::toml_file::wrong_toml;
+use dist_agent_auth::followed_file;
 use dist_agent_core::node_support::text_file::{self, FileError};
 use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderName, HeaderValue, USER_AGENT};
 use hyper::{HeaderMap, StatusCode};
@@ -16,8 +18,6 @@ use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 
 use super::signature;
-use crate::node::followed_file;
-use crate::node::settings::toml_file::wrong_toml;
 
 /// The statuses with which a sink rejects an effect permanently. Statuses such as 401 and 404 are not listed, because
 /// they usually mean that the sink is misconfigured. A retry can succeed once the configuration is corrected.

@@ -4,6 +4,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use dist_agent_api::name_in;
 use dist_agent_api::bodies::{
     ChangeRow, ChangedCollection, ChangedRow, ChangedTimer, ExactJson, RawJson, RewindPlan, SentEffectRow,
 };
@@ -17,7 +18,6 @@ use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 
 use super::codec::{Codecs, not_shown};
-use super::command_names::name_in;
 
 /// Replaces the name of a timer if the module does not show its state.
 const HIDDEN_NAME: &str = "(hidden)";

@@ -1,23 +1,13 @@
 //! Finds the names of commands, with no other traits than serde's.
 
-use std::collections::BTreeMap;
-
 use serde::de::value::Error;
-use serde::de::{DeserializeOwned, Deserializer, Error as _, IgnoredAny, Visitor};
+use serde::de::{DeserializeOwned, Deserializer, Error as _, Visitor};
 
 /// Returns the names that the variants of `T` have in JSON. The list is empty unless serde reads `T` as an enum.
 pub(crate) fn variants<T: DeserializeOwned>() -> &'static [&'static str] {
     let mut names: &[&str] = &[];
     drop(T::deserialize(Probe(&mut names)));
     names
-}
-
-/// Returns the name in `"name"` or `{"name": …}`.
-pub(crate) fn name_in(json: &str) -> Option<String> {
-    match serde_json::from_str::<BTreeMap<String, IgnoredAny>>(json) {
-        Ok(members) if members.len() == 1 => members.into_keys().next(),
-        _ => serde_json::from_str(json).ok(),
-    }
 }
 
 /// A deserializer without data. It records the variants that a type asks for.
@@ -48,6 +38,10 @@ impl<'de> Deserializer<'de> for Probe<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use dist_agent_api::name_in;
+
     use super::*;
 
     #[test]

@@ -9,6 +9,7 @@ use std::any::TypeId;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
+use dist_agent_auth::toml_file::wrong_toml;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory as _, FromArgMatches as _, Id};
@@ -17,7 +18,6 @@ use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 
 use super::{CommandLine, secrets};
-use crate::node::settings::toml_file::wrong_toml;
 
 /// The command whose flags may be in a file.
 const NODE: &str = "node";

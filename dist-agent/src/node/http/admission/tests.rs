@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 
+use dist_agent_auth::follow;
 use axum::Router;
 use axum::http::StatusCode;
 use axum::middleware::from_fn_with_state;
@@ -15,7 +16,6 @@ use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::node::http::auth::follow;
 use crate::node::http::call_routes::CallRoutes;
 use crate::node::http::connections::{self, Routes, Shortcut as _};
 use crate::node::http::{Shared, SharedState, router};

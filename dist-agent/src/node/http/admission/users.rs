@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use dist_agent_auth::{Clients, User};
 use axum::RequestExt as _;
 use axum::body::Body;
 use axum::extract::{RawPathParams, Request};
@@ -19,7 +20,6 @@ use futures_util::StreamExt as _;
 use tokio::sync::watch;
 
 use super::{Admission, bearer, until_sent};
-use crate::node::http::auth::{Clients, User};
 use crate::node::http::large_bodies::counted_bytes;
 use crate::node::http::request::timeout_of;
 use crate::node::http::sse;

@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use dist_agent_auth::Action;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::HeaderMap;
@@ -32,7 +33,6 @@ use serde_json::value::RawValue;
 use super::codec;
 use crate::node::http::Shared;
 use crate::node::http::answer::Answer;
-use crate::node::http::auth::Action;
 use crate::node::http::leader_hint::LeaderHint;
 use crate::node::http::request::{ApiCaller, ApiPath, Options, idempotency};
 use crate::node::json::objects;

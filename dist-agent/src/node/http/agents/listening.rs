@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use dist_agent_auth::Action;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
@@ -19,7 +20,6 @@ use tokio::sync::watch;
 
 use super::codec;
 use crate::node::http::Shared;
-use crate::node::http::auth::Action;
 use crate::node::http::events::LAST_EVENT_ID;
 use crate::node::http::request::{AgentPath, ApiPath, ApiQuery, Options};
 use crate::node::http::sse::{KEEP_ALIVE, respond_encoded};

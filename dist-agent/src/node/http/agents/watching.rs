@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use dist_agent_auth::{Action, User};
 use axum::extract::{Extension, State};
 use axum::http::HeaderMap;
 use axum::response::{Response, sse};
@@ -18,7 +19,6 @@ use tokio::sync::watch;
 
 use super::{codec, malformed};
 use crate::node::http::Shared;
-use crate::node::http::auth::{Action, User};
 use crate::node::http::events::LAST_EVENT_ID;
 use crate::node::http::request::{AgentPath, ApiCaller, ApiPath, ApiQuery, integers};
 use crate::node::http::sse::respond;

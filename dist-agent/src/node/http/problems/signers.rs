@@ -1,7 +1,8 @@
 //! The problems with the keys that verify the tokens of end users.
 
+use dist_agent_auth::{Clients, KeyProblem};
+
 use super::{BuildProblem as _, Problem, Severity};
-use crate::node::http::auth::{Clients, KeyProblem};
 
 pub(in crate::node::http) fn of_keys(node: &str, clients: &Clients) -> Vec<Problem> {
     let problem = |(signer, found): (&str, KeyProblem)| match found {

@@ -1,5 +1,5 @@
-//! The clients of the HTTP server, and their roles. Both are read from a file. Clients authenticate with a token or a
-//! certificate. The file also has the keys that verify the tokens of end users.
+#![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
+#![cfg_attr(not(any(doc, doctest)), doc = "See README.md.")]
 
 mod file;
 mod signing;
@@ -13,12 +13,14 @@ mod key_sets;
 mod download;
 mod keys;
 mod ring_provider;
+pub mod followed_file;
+pub mod toml_file;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 use std::sync::Arc;
 
-use dist_agent_api::MIN_TOKEN_BYTES;
+use dist_agent_api::{MIN_TOKEN_BYTES, Role};
 use dist_agent_core::id::check_name;
 use dist_agent_core::node_support::text_file::FileError;
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
@@ -27,38 +29,39 @@ use toml::Spanned;
 
 use self::key_sets::KeySets;
 use self::signer::{Signer, SignerEntry};
-use crate::node::settings::toml_file::wrong_toml;
+use self::toml_file::wrong_toml;
 
-pub(crate) use self::file::follow;
-pub(crate) use self::signer::KeyProblem;
-pub(crate) use self::signing::sign;
+pub use self::file::follow;
+pub use self::signer::KeyProblem;
+pub use self::signing::sign;
 pub use self::signing::{SignError, UserGrant};
-pub(crate) use self::user::{Action, User};
-pub(crate) use self::user_rates::UserRates;
-pub(crate) use dist_agent_api::Role;
+pub use self::user::{Action, User};
+pub use self::user_rates::UserRates;
 
 /// The length at which a message cuts off a name that the client has sent.
 const MAX_QUOTED_CHARS: usize = 128;
 
 /// A client that the file lists.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct ApiClient {
-    pub(crate) name: String,
-    pub(crate) role: Role,
+pub struct ApiClient {
+    /// The name that logs, errors and agents see.
+    pub name: String,
+    /// The role, which decides the routes that the client may use.
+    pub role: Role,
     /// The quotas (tenants) that the client may use. With `None`, it may use all quotas.
-    pub(crate) quotas: Option<Vec<String>>,
+    pub quotas: Option<Vec<String>>,
 }
 
 impl ApiClient {
     /// Whether the client may use this quota.
-    pub(crate) fn has_quota(&self, quota: &str) -> bool {
+    pub fn has_quota(&self, quota: &str) -> bool {
         self.quotas.as_ref().is_none_or(|quotas| quotas.iter().any(|own| own == quota))
     }
 }
 
 /// All clients of the file. Only the hashes of the tokens are kept in memory.
 #[derive(Default)]
-pub(crate) struct Clients {
+pub struct Clients {
     by_token: HashMap<TokenHash, Arc<ApiClient>>,
     by_certificate: BTreeMap<String, Arc<ApiClient>>,
     signers: HashMap<String, Arc<Signer>>,
@@ -76,22 +79,22 @@ type TokenHash = [u8; SHA256_OUTPUT_LEN];
 impl Clients {
     /// The client with this token. The time of the search does not show how close a wrong token is to a right one,
     /// because only hashes are compared, and the map places them by a random key.
-    pub(crate) fn by_token(&self, token: &[u8]) -> Option<&Arc<ApiClient>> {
+    pub fn by_token(&self, token: &[u8]) -> Option<&Arc<ApiClient>> {
         self.by_token.get(&hash(token))
     }
 
     /// The client with this name in its certificate.
-    pub(crate) fn by_certificate(&self, name: &str) -> Option<&Arc<ApiClient>> {
+    pub fn by_certificate(&self, name: &str) -> Option<&Arc<ApiClient>> {
         self.by_certificate.get(name)
     }
 
     /// The names in the certificates of all clients.
-    pub(crate) fn certificate_names(&self) -> impl ExactSizeIterator<Item = &String> {
+    pub fn certificate_names(&self) -> impl ExactSizeIterator<Item = &String> {
         self.by_certificate.keys()
     }
 
     /// The problems with the signers' keys, each with the name of its signer.
-    pub(crate) fn key_problems(&self) -> impl Iterator<Item = (&str, KeyProblem)> {
+    pub fn key_problems(&self) -> impl Iterator<Item = (&str, KeyProblem)> {
         self.signers.iter().flat_map(|(name, signer)| signer.problems().map(|problem| (name.as_str(), problem)))
     }
 
@@ -213,7 +216,7 @@ fn hash(token: &[u8]) -> TokenHash {
 }
 
 /// Decodes pairs of hexadecimal digits. Returns `None` for any other text.
-pub(super) fn from_hex(text: &str) -> Option<Vec<u8>> {
+pub fn from_hex(text: &str) -> Option<Vec<u8>> {
     let digit = |at: usize| char::from(*text.as_bytes().get(at)?).to_digit(16);
     (0..text.len()).step_by(2).map(|at| u8::try_from(digit(at)? * 16 + digit(at + 1)?).ok()).collect()
 }

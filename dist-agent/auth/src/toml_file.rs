@@ -8,7 +8,7 @@ use dist_agent_core::node_support::text_file::FileError;
 
 /// Converts an error of the TOML parser. Only its message is used, because its `Display` output would quote the
 /// line. The message may still quote a misplaced key or value, which is hidden if it is long enough to be a token.
-pub(crate) fn wrong_toml(path: &Path, text: &str, error: &toml::de::Error) -> FileError {
+pub fn wrong_toml(path: &Path, text: &str, error: &toml::de::Error) -> FileError {
     let Range { start, end } = error.span().unwrap_or_default();
     let given = text.get(start..end).unwrap_or_default().trim_matches(['"', '\'']).trim();
     let message = without_secrets(error.message(), Some(given).filter(|given| given.len() >= MIN_TOKEN_BYTES));

@@ -9,7 +9,7 @@ use jsonwebtoken::Algorithm;
 
 use super::download::{Download, Source};
 use super::keys::{Keys, key_set, no_usable_key};
-use crate::node::followed_file::NamedFiles;
+use crate::followed_file::NamedFiles;
 
 #[derive(Clone, Default)]
 struct Sets {

@@ -14,7 +14,7 @@ const MAX_LIMITED_USERS: usize = 200_000;
 
 /// The keys are hashes, so that long subjects need no more memory than short ones.
 #[derive(Default)]
-pub(crate) struct UserRates(OnceLock<Limiter<TokenHash>>);
+pub struct UserRates(OnceLock<Limiter<TokenHash>>);
 
 impl UserRates {
     /// Counts one request.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use dist_agent_api::name_in;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::Detail;
 use dist_agent_core::id::AgentId;
@@ -17,7 +18,6 @@ use super::signer::{Claims, Rules, Signer, UsedKey};
 use super::subjects::subject_of;
 use super::user_rates::UserRates;
 use super::{Clients, quoted};
-use crate::node::json::command_names::name_in;
 
 /// Entra lists up to 200 groups in a token.
 const MAX_TOKEN_BYTES: usize = 16 << 10;
@@ -30,20 +30,25 @@ const ANY_NAME: &str = "*";
 
 /// The action that a request asks of an agent. Commands and queries are JSON.
 #[derive(Clone, Copy)]
-pub(crate) enum Action<'a> {
+pub enum Action<'a> {
+    /// Running this command.
     Command(&'a [u8]),
+    /// Running this query.
     Query(&'a [u8]),
+    /// Reading the agent's messages.
     Listen,
+    /// Watching the agent's changes.
     Watch,
     /// Anything. Check this before the module is looked up, so that a user does not learn the other modules.
     Address,
 }
 
 /// The sender of one request with a valid token.
-pub(crate) struct User {
-    pub(crate) subject: String,
+pub struct User {
+    /// The signer's `subject_prefix`, followed by the token's claim `sub`.
+    pub subject: String,
     /// The time from the verification until the token expires.
-    pub(crate) valid_for: Duration,
+    pub valid_for: Duration,
     token_grants: Vec<Grant>,
     signer_grants: Vec<Grant>,
     signer: Arc<Signer>,
@@ -55,12 +60,12 @@ pub(crate) struct User {
 
 impl User {
     /// Makes the error for a token that is not accepted.
-    pub(crate) fn refused(reason: String) -> ApiError {
+    pub fn refused(reason: String) -> ApiError {
         ApiError::new(Code::Unauthenticated, format!("the token is refused: {reason}"))
     }
 
     /// Verifies a token. An error gives the reason, and never contains the token.
-    pub(crate) fn verify(clients: &Clients, token: &str, now: SystemTime) -> Result<Self, ApiError> {
+    pub fn verify(clients: &Clients, token: &str, now: SystemTime) -> Result<Self, ApiError> {
         let refused = Self::refused;
         if token.len() > MAX_TOKEN_BYTES {
             let bytes = token.len();
@@ -86,7 +91,7 @@ impl User {
     }
 
     /// Like [`Self::verify`]. If the token names an unknown key, its provider may first be asked for new keys.
-    pub(crate) async fn verify_now(clients: &Clients, token: &str) -> Result<Self, ApiError> {
+    pub async fn verify_now(clients: &Clients, token: &str) -> Result<Self, ApiError> {
         let verified = Self::verify(clients, token, SystemTime::now());
         let unknown = if verified.is_err() { unknown_key(clients, token) } else { None };
         let Some((signers, _)) = unknown else { return verified };
@@ -104,14 +109,14 @@ impl User {
     }
 
     /// Counts the request towards the user's rate.
-    pub(crate) fn counted_in(mut self, rates: Arc<UserRates>) -> Result<Self, ApiError> {
+    pub fn counted_in(mut self, rates: Arc<UserRates>) -> Result<Self, ApiError> {
         self.rates = Some(rates);
         self.count()?;
         Ok(self)
     }
 
     /// Counts a command of a batch towards the user's rate. The first command was counted with the request.
-    pub(crate) fn count_in_batch(&self) -> Result<(), ApiError> {
+    pub fn count_in_batch(&self) -> Result<(), ApiError> {
         if self.has_begun_batch.swap(true, Ordering::Relaxed) { self.count() } else { Ok(()) }
     }
 
@@ -121,20 +126,21 @@ impl User {
     }
 
     /// Whether the token's key or signer was removed, or the signer's rules have changed.
-    pub(crate) fn is_revoked(&self, clients: &Clients) -> bool {
+    pub fn is_revoked(&self, clients: &Clients) -> bool {
         let (Signer { name, rules, .. }, (keys, position)) = (&*self.signer, &self.key);
         clients.signers.get(name).is_none_or(|new| new.rules != *rules || !new.keys().contains(&keys[*position]))
     }
 
     /// A signer can name any subject, and the program's routes have all rights. So the operator must allow each signer.
-    pub(crate) fn check_own_routes(&self) -> Result<(), ApiError> {
+    pub fn check_own_routes(&self) -> Result<(), ApiError> {
         if self.signer.rules.has_own_routes {
             return Ok(());
         }
         Err(self.forbidden(&format!("the operator must add `own_routes = true` to the signer {:?}", self.signer.name)))
     }
 
-    pub(crate) fn check_quota(&self, quota: &str) -> Result<(), ApiError> {
+    /// Fails unless the user has a grant in this quota.
+    pub fn check_quota(&self, quota: &str) -> Result<(), ApiError> {
         if !self.token_grants.iter().chain(&self.signer_grants).any(|grant| grant.quota == quota) {
             return Err(self.not_granted(&format!("the quota {}", quoted(quota))));
         }
@@ -142,7 +148,7 @@ impl User {
     }
 
     /// Fails unless the signer grants the action, or the token does so for one of the signer's `modules`.
-    pub(crate) fn check(&self, id: &AgentId, action: Action<'_>) -> Result<(), ApiError> {
+    pub fn check(&self, id: &AgentId, action: Action<'_>) -> Result<(), ApiError> {
         self.check_quota(id.quota())?;
         let modules = &self.signer.rules.modules;
         let is_enabled = modules.iter().any(|module| module == id.module());
@@ -184,7 +190,8 @@ impl User {
         Err(self.forbidden(&format!("the operator must add {name:?} to the `{field}` of the signer {signer:?}")))
     }
 
-    pub(crate) fn forbidden(&self, reason: &str) -> ApiError {
+    /// Makes the error that denies access to this user.
+    pub fn forbidden(&self, reason: &str) -> ApiError {
         ApiError::new(Code::Forbidden, format!("access is denied to the user {:?}: {reason}", self.subject))
     }
 }
@@ -268,7 +275,7 @@ fn time_left(begin: Option<f64>, end: f64, now: f64) -> Result<Duration, String>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::http::auth::key_sets::KeySets;
+    use crate::key_sets::KeySets;
 
     #[test]
     fn the_prefix_in_a_token_ends_in_a_separator() {

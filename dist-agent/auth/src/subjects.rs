@@ -45,7 +45,7 @@ mod tests {
     use std::time::{Duration, SystemTime};
 
     use super::*;
-    use crate::node::http::auth::{KeySets, User, sign};
+    use crate::{KeySets, User, sign};
 
     /// Reads a file with the signers `s0`, `s1` and so on, which have these further settings.
     fn read(settings: &[&str]) -> Result<Clients, String> {

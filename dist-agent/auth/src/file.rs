@@ -9,11 +9,11 @@ use tokio::sync::watch;
 
 use super::Clients;
 use super::key_sets::KeySets;
-use crate::node::followed_file;
+use crate::followed_file;
 
 /// Reads the clients, and reads them again whenever the file or a signer's `jwks_file` changes. Fetched keys are
 /// also kept in `data_dir`. `node` is the name of this node.
-pub(crate) fn follow(
+pub fn follow(
     path: PathBuf,
     data_dir: Option<PathBuf>,
     node: &str,

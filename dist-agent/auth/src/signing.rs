@@ -15,11 +15,12 @@ use super::grants::{Grant, grants_of};
 use super::subjects::{MAX_SUBJECT_BYTES, subject_of};
 use super::user::{MAX_LIFETIME_SECONDS, User};
 
-/// A right that [`NodeHandle::sign_token`](crate::NodeHandle::sign_token) writes into one user's token. It allows
+/// A right that `NodeHandle::sign_token` writes into one user's token. It allows
 /// nothing until you add commands, queries, watching or listening.
 ///
 /// ```
-/// let moderator = dist_agent::UserGrant::key("default", "room", "lobby").commands(&["ban"]).listen();
+/// # use dist_agent_auth::UserGrant;
+/// let moderator = UserGrant::key("default", "room", "lobby").commands(&["ban"]).listen();
 /// ```
 #[derive(Debug, Clone)]
 #[must_use]
@@ -63,7 +64,7 @@ impl UserGrant {
     }
 }
 
-/// The reason why [`NodeHandle::sign_token`](crate::NodeHandle::sign_token) has failed. If a handler returns this
+/// The reason why `NodeHandle::sign_token` has failed. If a handler returns this
 /// error, the client gets the status 400 for a refused subject, and learns nothing about the signer's grants. For other
 /// causes, it gets the status 500 with the message, which contains no secret.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -97,7 +98,7 @@ impl IntoResponse for SignError {
 }
 
 /// Returns a token that this node accepts.
-pub(crate) fn sign(
+pub fn sign(
     clients: &Clients,
     subject: &str,
     valid_for: Duration,
@@ -142,7 +143,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::node::http::auth::KeySets;
+    use crate::KeySets;
 
     #[test]
     fn the_first_own_signer_signs_only_tokens_that_work() {

@@ -22,14 +22,14 @@ type Contents = Vec<Option<u64>>;
 static NOT_RELOADED: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
 
 /// Returns the names of the values whose previous version is still in use.
-pub(crate) fn not_reloaded() -> BTreeSet<&'static str> {
+pub fn not_reloaded() -> BTreeSet<&'static str> {
     NOT_RELOADED.lock().clone()
 }
 
 /// Loads a value from files, and loads it again whenever they change. The function `make` does the loading. Reloading
 /// stops when the returned receiver and all its clones are dropped. If the files become invalid or disappear, the last
 /// value stays in use. `what` names the value in log messages.
-pub(crate) fn follow<T, E>(
+pub fn follow<T, E>(
     what: &'static str,
     files: Vec<PathBuf>,
     make: impl Fn() -> Result<T, E> + Clone + Send + 'static,
@@ -42,7 +42,7 @@ where
 }
 
 /// Makes a value from two followed ones, and makes it again whenever one of them changes.
-pub(crate) fn combine<A, B, T>(
+pub fn combine<A, B, T>(
     mut first: watch::Receiver<A>,
     mut second: watch::Receiver<B>,
     make: fn(&A, &B) -> T,

@@ -99,17 +99,25 @@ enum KeySource {
 pub(super) type UsedKey = (Keys, usize);
 
 /// A problem with the keys of a signer.
-pub(crate) enum KeyProblem {
+pub enum KeyProblem {
+    /// The provider's key set cannot be fetched, or has no usable key.
     NotFetched {
+        /// The time of the first failure.
         since: SystemTime,
+        /// The cause of the latest failure.
         reason: String,
+        /// Whether earlier keys are still in use.
         has_keys: bool,
     },
-    /// Tokens keep naming keys that the signer lacks. `id` is the latest `kid`, in quotes.
+    /// Tokens keep naming keys that the signer lacks.
     Unknown {
+        /// The time of the first such token.
         since: SystemTime,
+        /// The number of such tokens.
         count: u64,
+        /// The latest `kid`, in quotes.
         id: String,
+        /// Whether the keys come from a `jwks_uri`.
         is_fetched: bool,
     },
 }
