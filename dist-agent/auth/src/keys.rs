@@ -7,20 +7,15 @@ use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
 use jsonwebtoken::{Algorithm, DecodingKey};
 use serde_json::Value;
+use x509_parser::oid_registry::{OID_EC_P256, OID_SIG_ED25519};
+use x509_parser::prelude::{FromDer as _, SubjectPublicKeyInfo};
+use x509_parser::public_key::PublicKey;
 
 /// Anybody who has a token can try secrets offline, so a secret must be as long as the hash (RFC 7518, 3.2).
 const MIN_SECRET_BYTES: usize = 32;
 /// The sizes that `ring` verifies: 2,048 to 8,192 bits.
 const RSA_MODULUS_BYTES: RangeInclusive<usize> = 256..=1_024;
 const REMEDY: &str = "use the document at the provider's `jwks_uri`";
-
-/// The constant bytes that precede a public key in its DER encoding, and the key's length.
-type KeyLayout = (&'static [u8], usize);
-const ED25519_KEY: KeyLayout = (b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00", 32);
-const P256_KEY: KeyLayout =
-    (b"\x30\x59\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x03\x42\x00", 65);
-/// The DER encoding of the algorithm `rsaEncryption`.
-const RSA_IDENTIFIER: &[u8] = b"\x30\x0d\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x01\x01\x05\x00";
 
 /// Each kind of key has exactly one algorithm, so a token cannot choose how it is verified.
 #[derive(Clone, PartialEq)]
@@ -51,15 +46,12 @@ impl Key {
     }
 
     pub(super) fn from_pem(algorithm: Algorithm, pem: &str) -> Result<Self, String> {
-        let der = der_in(pem).unwrap_or_default();
-        let point = |(prefix, length): KeyLayout| {
-            der.strip_prefix(prefix).filter(|key| key.len() == length).map(<[u8]>::to_vec)
+        let kind = match algorithm {
+            Algorithm::EdDSA => "Ed25519 key",
+            Algorithm::ES256 => "P-256 key",
+            _ => "RSA key of 2048 to 8192 bits",
         };
-        let (key, kind) = match algorithm {
-            Algorithm::EdDSA => (point(ED25519_KEY).map(Self::Ed25519), "Ed25519 key"),
-            Algorithm::ES256 => (point(P256_KEY).map(Self::P256), "P-256 key"),
-            _ => (rsa_in(&der), "RSA key of 2048 to 8192 bits"),
-        };
+        let key = der_in(pem).and_then(|der| key_in(&der)).filter(|key| key.algorithm() == algorithm);
         key.ok_or_else(|| format!("`public_key` is no public {kind}: give the output of `openssl pkey -pubout`"))
     }
 
@@ -120,14 +112,17 @@ fn der_in(pem: &str) -> Option<Vec<u8>> {
     BASE64_STANDARD.decode(lines.split_whitespace().collect::<String>()).ok()
 }
 
-/// Reads a `SubjectPublicKeyInfo`. For the allowed sizes, all lengths except the exponent's take two bytes.
-fn rsa_in(der: &[u8]) -> Option<Key> {
-    let [0x30, 0x82, _, _, rest @ ..] = der else { return None };
-    let [0x03, 0x82, _, _, 0, 0x30, 0x82, _, _, rest @ ..] = rest.strip_prefix(RSA_IDENTIFIER)? else { return None };
-    let [0x02, 0x82, high, low, rest @ ..] = rest else { return None };
-    let (modulus, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes([*high, *low])))?;
-    let [0x02, length, exponent @ ..] = rest else { return None };
-    rsa(modulus, exponent).filter(|_| exponent.len() == usize::from(*length))
+/// Returns `None` unless `der` is exactly one public key of a supported kind.
+fn key_in(der: &[u8]) -> Option<Key> {
+    let (_, info) = SubjectPublicKeyInfo::from_der(der).ok().filter(|(rest, _)| rest.is_empty())?;
+    let curve = info.algorithm.parameters.as_ref().and_then(|curve| curve.as_oid().ok());
+    let point = info.subject_public_key.data.to_vec();
+    match (info.parsed().ok()?, point.len()) {
+        (PublicKey::RSA(key), _) => rsa(key.modulus, key.exponent),
+        (PublicKey::EC(_), 65) if curve == Some(OID_EC_P256) => Some(Key::P256(point)),
+        (_, 32) if info.algorithm.algorithm == OID_SIG_ED25519 => Some(Key::Ed25519(point)),
+        _ => None,
+    }
 }
 
 fn rsa(modulus: &[u8], exponent: &[u8]) -> Option<Key> {
@@ -145,11 +140,13 @@ mod tests {
 
     #[test]
     fn the_line_breaks_of_a_key_may_be_escaped() {
-        let encoded = BASE64_STANDARD.encode([P256_KEY.0, &[7; 65]].concat());
+        let header = BASE64_STANDARD.decode("MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgA=").unwrap();
+        let encoded = BASE64_STANDARD.encode([header, vec![7; 65]].concat());
         let lines = ["-----BEGIN PUBLIC KEY-----", &encoded[..64], &encoded[64..], "-----END PUBLIC KEY-----"];
         for line_break in ["\n", r"\n", r"\r\n"] {
             let key = Key::from_pem(Algorithm::ES256, &lines.join(line_break));
             assert!(key == Ok(Key::P256(vec![7; 65])), "{line_break}");
+            assert!(Key::from_pem(Algorithm::RS256, &lines.join(line_break)).is_err());
         }
     }
 
