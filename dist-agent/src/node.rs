@@ -31,12 +31,12 @@ mod traces;
 mod threads;
 mod current_task;
 mod settings;
-mod json;
 
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dist_agent_json::codec::{Codecs, to_json};
 use dist_agent_core::agent::effects::{Delivery, NotDelivered, Sink, SinkAnswer};
 use dist_agent_core::agent::hook::AgentHook;
 use dist_agent_core::agent::listeners::Tells;
@@ -48,13 +48,12 @@ use parking_lot::Mutex;
 use serde::Serialize;
 
 use self::current_task::{TrackedSink, track_sink};
-use self::json::codec::Codecs;
 use self::own_code::OwnCode;
 
 pub use self::http::EndUser;
-pub use self::json::codec::HttpAgent;
 pub use self::own_code::NodeHandle;
 pub use dist_agent_auth::{SignError, UserGrant};
+pub use dist_agent_json::codec::HttpAgent;
 
 /// The web framework for the routes of [`NodeBuilder::router`], in the version that the node uses.
 pub use axum;
@@ -129,7 +128,7 @@ impl NodeBuilder {
         self.modules.add(|registry| {
             registry
                 .shown_replies
-                .insert(A::MODULE, |reply| Some(json::codec::to_json::<A::Reply>(reply).ok()?.to_string()));
+                .insert(A::MODULE, |reply| Some(to_json::<A::Reply>(reply).ok()?.to_string()));
             Ok(())
         });
     }

@@ -11,6 +11,9 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dist_agent_json::codec::{Codec, Codecs, Integers};
+use dist_agent_json::indexes::JsonIndex;
+use dist_agent_json::searches::{Searched, grouped, read, write_page};
 use dist_agent_api::Code;
 use dist_agent_api::bodies::Counted;
 use dist_agent_app::pipes::Pipes;
@@ -27,9 +30,6 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::app;
-use super::json::codec::{Codec, Codecs, Integers};
-use super::json::indexes::JsonIndex;
-use super::json::searches::{Searched, grouped, read, write_page};
 
 /// Separates a response from the text that agents in Rust may have printed.
 const RESPONSE_MARK: char = '\x1e';

@@ -46,6 +46,9 @@ use std::pin::pin;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
+use dist_agent_json::codec::Codecs;
+use dist_agent_json::methods::add_to_openapi;
+use dist_agent_json::searches::describe_state;
 use dist_agent_auth::Clients;
 use axum::Router;
 use axum::extract::{MatchedPath, Request, State};
@@ -66,12 +69,9 @@ use tracing::Instrument as _;
 
 use self::answer::Returns;
 use super::http::state::Serving;
-use super::json::codec::Codecs;
 use super::measuring::Measurements;
 use super::measuring::history::TimeLine;
 use super::traces;
-use crate::node::json::methods::add_to_openapi;
-use crate::node::json::searches::describe_state;
 
 pub(crate) use self::admission::Admission;
 pub use self::admission::EndUser;

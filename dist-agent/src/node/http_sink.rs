@@ -18,6 +18,7 @@ mod signature;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use dist_agent_json::codec::{Codec, Codecs, Integers};
 use dist_agent_api::name_in;
 use axum::body::Body;
 use dist_agent_api::bodies::MAX_BODY_BYTES;
@@ -34,7 +35,6 @@ use tokio::sync::watch;
 
 use self::connections::{Answer, BodyEnd, Connections};
 use self::options::{OptionsByName, SinkOptions};
-use super::json::codec::{Codec, Codecs, Integers};
 use super::settings::{SinkArgs, SinkUrl};
 
 /// The default time limit for one call.

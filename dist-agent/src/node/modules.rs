@@ -8,6 +8,7 @@ mod schedule;
 mod timer;
 mod topic;
 
+use dist_agent_json::methods::{command, described, query};
 use dist_agent_core::agent::methods::context::Context;
 use dist_agent_core::agent::methods::description::Description;
 use dist_agent_core::agent::module::BuiltIn;
@@ -21,8 +22,7 @@ pub(crate) use self::list::JsonList;
 pub(crate) use self::schedule::Schedule;
 pub(crate) use self::timer::SinkTimer;
 pub use self::topic::{Published, Topic, TopicCommand, TopicQuery};
-pub use crate::node::json::Json;
-use crate::node::json::methods::{command, described, query};
+pub use dist_agent_json::Json;
 pub use dist_agent_core::budget::Budget;
 
 /// Each lease is an agent. If a lease is free and gets no command for this many ticks, that agent is removed. With

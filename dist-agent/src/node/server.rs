@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use dist_agent_json::codec::Codecs;
 use dist_agent_auth::followed_file::combine;
 use dist_agent_auth::{Clients, follow};
 use batched_comm::Identity;
@@ -33,7 +34,6 @@ use super::http::own_routes::OwnRoutes;
 use super::http::readiness::Readiness;
 use super::http::state::{COMMIT_ATTRIBUTE, HTTP_ATTRIBUTE, STARTED_ATTRIBUTE, Serving, VERSION_ATTRIBUTE};
 use super::http::{Admission, Shared, SharedState, peers, router, sampling};
-use super::json::codec::Codecs;
 use super::measuring::WatchedFiles;
 use super::own_code::{OwnCode, OwnCodeError, OwnTasks};
 use super::settings::{COMMIT, NodeArgs};

@@ -100,7 +100,7 @@ mod tests {
         assert_eq!(names(&["docs/start.md", "quota/README.md"]), "dist-agent dist-agent-api dist-agent-auth dist-agent-core quota");
         assert_eq!(
             names(&["dist-agent/core/src/rules.rs"]),
-            "dist-agent dist-agent-app dist-agent-auth dist-agent-backup dist-agent-core dist-agent-ctl simulation"
+            "dist-agent dist-agent-app dist-agent-auth dist-agent-backup dist-agent-core dist-agent-ctl dist-agent-json simulation"
         );
         assert!(names(&["dist-agent/clients/cases.json"]).contains("dist-agent-client"));
         assert!(names(&["batched-comm/tests/threads/mod.rs"]).contains("fleet-workers"));

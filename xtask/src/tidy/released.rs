@@ -22,9 +22,9 @@ const SEARCHES: [&str; 6] = ["contains", "starts_with", "ends_with", "strip_pref
 /// The files that may search the text of an error. No decision there depends on our own wording.
 const MAY_SEARCH: [&str; 5] = [
     // serde reports its causes only as text.
-    "dist-agent/src/node/json/codec.rs",
-    "dist-agent/src/node/json/indexes.rs",
-    "dist-agent/src/node/json/spellings.rs",
+    "dist-agent/json/src/codec.rs",
+    "dist-agent/json/src/indexes.rs",
+    "dist-agent/json/src/spellings.rs",
     // These only keep a message from repeating words.
     "raft-fleet/src/discovery/seeds.rs",
     "raft-fleet/workers/src/guard.rs",

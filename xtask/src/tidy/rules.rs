@@ -88,6 +88,7 @@ const HTTP_AND_JSON: &[&str] = &[
     "dist-agent/core/Cargo.toml",
     "dist-agent/ctl/",
     "dist-agent/dev/",
+    "dist-agent/json/",
     "xtask/",
 ];
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dist_agent_json::{indexes, methods};
 use dist_agent_auth::{ApiClient};
 use dist_agent_api::Role;
 use axum::extract::{Request, State};
@@ -13,7 +14,6 @@ use raft_fleet::info::{NodeInfo, NodeState};
 
 use super::Shared;
 use crate::node::http::answer::Answer;
-use crate::node::json::{indexes, methods};
 
 /// Returns the client that sent the request, with its role and the quotas (tenants) that it may use. If the node was
 /// started without a list of clients, there is no authentication, and every client is an admin.

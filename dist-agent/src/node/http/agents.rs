@@ -14,6 +14,7 @@ mod watching;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dist_agent_json::codec::{Codec, CodecError};
 use dist_agent_auth::Action;
 use axum::body::Body;
 use axum::extract::State;
@@ -34,7 +35,6 @@ use super::leader_hint::LeaderHint;
 use super::request::{AgentPath, ApiCaller, ApiPath, ApiQuery, MaxAge, Options, Page, cursor};
 use super::state::Serving;
 use crate::node::http::answer::Answer;
-use crate::node::json::codec::{Codec, CodecError};
 
 pub(super) use self::batch::commands;
 pub(super) use self::inspecting::{inspect, rows};

@@ -196,7 +196,7 @@ mod tests {
 
     use super::*;
     use crate::node::http::{SharedState, router};
-    use crate::node::json::codec::Codecs;
+    use dist_agent_json::codec::Codecs;
 
     #[test]
     fn every_route_of_the_node_has_a_path_that_the_node_keeps() {

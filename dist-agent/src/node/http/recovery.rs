@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use dist_agent_json::objects;
 use axum::body::Body;
 use axum::extract::State;
 use dist_agent_api::Code;
@@ -15,7 +16,6 @@ use raft_fleet::disaster_recovery::{AbsenceReason, LeaderlessGroup, RecoverError
 use super::Shared;
 use super::request::Options;
 use crate::node::http::answer::Answer;
-use crate::node::json::objects;
 
 /// The time that is reserved for the response to reach the caller before the caller times out.
 const ANSWER_MARGIN: Duration = Duration::from_millis(50);

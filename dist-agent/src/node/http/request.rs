@@ -5,6 +5,8 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use dist_agent_json::codec::Integers;
+use dist_agent_json::objects;
 use dist_agent_auth::{Action, User, from_hex};
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{FromRequestParts, Path, Query};
@@ -27,8 +29,6 @@ use raft_kv::limits::{MAX_KEPT_FOR, MIN_KEPT_FOR, REPLIES_KEPT_FOR};
 use rafted_value::LogTime;
 use serde::de::{Deserialize, DeserializeOwned, Deserializer};
 
-use crate::node::json::codec::Integers;
-use crate::node::json::objects;
 
 /// The maximum number of bytes that are drained (read and discarded) from the body of a request. A body is drained if
 /// it is too large, or if the request is refused. Draining the body lets the client finish sending, so that it can read

@@ -8,7 +8,7 @@ mod json_list {
 
     use crate::List;
     #[foreign]
-    use crate::node::json::flat::FlatJson;
+    use dist_agent_json::flat::FlatJson;
 
     const DEFAULT_PAGE_ITEMS: usize = 100;
     const MAX_PAGE_ITEMS: usize = 1_000;

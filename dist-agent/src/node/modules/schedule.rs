@@ -9,7 +9,7 @@ mod timers {
     use dist_agent_core::agent::module::BuiltIn;
 
     #[foreign]
-    use crate::node::json::flat::FlatJson;
+    use dist_agent_json::flat::FlatJson;
     use crate::{Agent, Context, List, LogTime};
 
     const MAX_NOTE_BYTES: usize = 64 << 10;

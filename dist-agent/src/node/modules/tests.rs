@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use dist_agent_json::codec::{Codecs, HttpAgent, Integers};
+use dist_agent_json::flat::FlatJson;
 use dist_agent_core::agent::module::Inputs;
 use dist_agent_core::state_machine::registry::Registry;
 use dist_agent_core::stored::message::AgentCell;
@@ -12,8 +14,6 @@ use rafted_value::LogTime;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::node::json::codec::{Codecs, HttpAgent, Integers};
-use crate::node::json::flat::FlatJson;
 
 /// A test harness for one agent, which gets its commands as JSON. A tick is one second.
 struct Harness {
@@ -312,7 +312,7 @@ fn a_command_with_many_small_objects_takes_less_memory_than_one_tree() {
 
 #[test]
 fn descriptions_name_every_request() {
-    use crate::node::json::{command_names::variants, methods::rows};
+    use dist_agent_json::{command_names::variants, methods::rows};
 
     fn check<A: HttpAgent>() {
         let described = Vec::from_iter(rows(A::METHODS_DESCRIBED.unwrap()).into_iter().map(|row| row.name));

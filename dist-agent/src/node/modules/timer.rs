@@ -7,6 +7,8 @@
 //! Never change how this code handles notes without a sink. During an upgrade, replicas with earlier releases of
 //! dist-agent run the same commands, and must get the same results.
 
+use dist_agent_json::Json;
+use dist_agent_json::methods::{command, described, query};
 use dist_agent_core::agent::effects::Effect;
 use dist_agent_core::agent::methods::description::Description;
 use dist_agent_core::agent::module::BuiltIn;
@@ -19,8 +21,6 @@ use rafted_value::LogTime;
 use serde::de::{Deserialize, Deserializer, Error as _};
 
 use super::{After, Pending, Timer, TimerCommand};
-use crate::node::json::Json;
-use crate::node::json::methods::{command, described, query};
 
 /// The maximum size of a note for a sink, as JSON. It is below the 100 kB that common web frameworks accept by default.
 const MAX_NOTE_BYTES: usize = 64 << 10;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 
+use dist_agent_json::codec::Codecs;
 use dist_agent_auth::follow;
 use axum::Router;
 use axum::http::StatusCode;
@@ -19,7 +20,6 @@ use super::*;
 use crate::node::http::call_routes::CallRoutes;
 use crate::node::http::connections::{self, Routes, Shortcut as _};
 use crate::node::http::{Shared, SharedState, router};
-use crate::node::json::codec::Codecs;
 
 const CLIENTS: &str = r#"
 [[client]]

@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use dist_agent_json::objects;
 use dist_agent_auth::Action;
 use axum::body::Body;
 use axum::extract::State;
@@ -35,7 +36,6 @@ use crate::node::http::Shared;
 use crate::node::http::answer::Answer;
 use crate::node::http::leader_hint::LeaderHint;
 use crate::node::http::request::{ApiCaller, ApiPath, Options, idempotency};
-use crate::node::json::objects;
 
 /// How many commands a request may run concurrently on one shard. Each shard has its own limit, so that a shard without
 /// a leader cannot hold up the commands for other shards.

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use dist_agent_json::changes::{ChangeWriter, cause_name};
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -27,7 +28,6 @@ use rafted_value::LogTime;
 use super::{Shared, codec};
 use crate::node::http::answer::Answer;
 use crate::node::http::request::{AgentPath, ApiPath, ApiQuery, Options, Page, from_json, time};
-use crate::node::json::changes::{ChangeWriter, cause_name};
 
 /// The number of changes in a page if the request has no `limit`. Each change contains two states.
 const DEFAULT_CHANGES: u32 = 100;

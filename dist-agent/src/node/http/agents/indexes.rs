@@ -1,5 +1,6 @@
 //! The routes that search indexes, show how far they are built, and check them.
 
+use dist_agent_json::searches::{Searched, grouped, read, write_page};
 use axum::body::Body;
 use axum::extract::State;
 use dist_agent_api::Code;
@@ -16,7 +17,6 @@ use super::{codec, reason_for};
 use crate::node::http::Shared;
 use crate::node::http::answer::Answer;
 use crate::node::http::request::{ApiCaller, ApiPath, ApiQuery, Options, Page, cursor, from_json};
-use crate::node::json::searches::{Searched, grouped, read, write_page};
 
 /// A page up to this size is converted to JSON in the request's task, which saves two switches between threads.
 const MAX_INLINE_BYTES: usize = 32 * 1024;

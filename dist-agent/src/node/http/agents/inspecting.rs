@@ -1,5 +1,6 @@
 //! The routes that show one agent and its collections as they are stored.
 
+use dist_agent_json::codec::not_shown;
 use axum::extract::State;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -16,7 +17,6 @@ use raft_kv::time_of_version;
 use super::{Shared, codec};
 use crate::node::http::answer::Answer;
 use crate::node::http::request::{AgentPath, ApiPath, ApiQuery, Options, Page};
-use crate::node::json::codec::not_shown;
 
 /// The maximum size of a stored state that this route shows.
 const MAX_SHOWN_BYTES: usize = 1 << 20;

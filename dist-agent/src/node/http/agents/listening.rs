@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use dist_agent_json::codec::ShowMessage;
 use dist_agent_auth::Action;
 use axum::extract::State;
 use axum::http::HeaderMap;
@@ -25,7 +26,6 @@ use crate::node::http::request::{AgentPath, ApiPath, ApiQuery, Options};
 use crate::node::http::sse::{KEEP_ALIVE, respond_encoded};
 use crate::node::http::state::Serving;
 use crate::node::http::stream_limit::{StreamKind, StreamPermit};
-use crate::node::json::codec::ShowMessage;
 
 /// If a listener is behind, several events are combined into one write. Events are added until the write reaches this
 /// size.

@@ -1,5 +1,7 @@
 //! The route that sends one query to all agents of a module (agent type) in a quota (tenant).
 
+use dist_agent_json::codec::{Codec, Returned};
+use dist_agent_json::searches::answer_as_json;
 use axum::body::Body;
 use axum::extract::State;
 use dist_agent_api::Code;
@@ -14,8 +16,6 @@ use super::codec;
 use crate::node::http::Shared;
 use crate::node::http::answer::Answer;
 use crate::node::http::request::{ApiCaller, ApiPath, ApiQuery, Options, Page, cursor};
-use crate::node::json::codec::{Codec, Returned};
-use crate::node::json::searches::answer_as_json;
 
 /// Answers with one page.
 pub(in crate::node::http) async fn query_all(

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use dist_agent_json::codec::Codec;
 use dist_agent_auth::{Action, User};
 use axum::extract::{Extension, State};
 use axum::http::HeaderMap;
@@ -24,7 +25,6 @@ use crate::node::http::request::{AgentPath, ApiCaller, ApiPath, ApiQuery, intege
 use crate::node::http::sse::respond;
 use crate::node::http::state::Serving;
 use crate::node::http::stream_limit::{StreamKind, StreamPermit};
-use crate::node::json::codec::Codec;
 
 /// The pause before a retry when the agent could not be reached.
 const RETRY: Duration = Duration::from_secs(1);

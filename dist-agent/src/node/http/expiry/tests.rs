@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use dist_agent_json::codec::Codecs;
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
@@ -23,7 +24,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::*;
 use crate::node::http::state::Serving;
 use crate::node::http::{Admission, SharedState, router};
-use crate::node::json::codec::Codecs;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -20,7 +20,7 @@ const INITIAL_TEXT_BYTES: usize = 128;
 
 /// Whether [`Value`] sorts members, and keeps numbers in 64 bits. Any crate of a program can change that, with
 /// serde_json's features `preserve_order` and `arbitrary_precision`.
-pub(super) static HAS_DEFAULT_FEATURES: LazyLock<bool> = LazyLock::new(|| {
+pub(crate) static HAS_DEFAULT_FEATURES: LazyLock<bool> = LazyLock::new(|| {
     let written = serde_json::from_str::<Value>(r#"{"b":1.00,"a":0}"#).and_then(|value| serde_json::to_string(&value));
     written.is_ok_and(|text| text == r#"{"a":0,"b":1.0}"#)
 });
@@ -60,7 +60,8 @@ enum Token {
 }
 
 impl StoredJson {
-    pub(crate) fn stored_bytes(&self) -> usize {
+    /// The size of the value in its stored form.
+    pub fn stored_bytes(&self) -> usize {
         self.0.len()
     }
 }

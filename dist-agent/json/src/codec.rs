@@ -25,11 +25,11 @@ use serde::de::DeserializeOwned;
 
 use super::{command_names, losses, spellings};
 
-pub(crate) use super::losses::Integers;
+pub use super::losses::Integers;
 
 /// An agent whose commands, replies, queries and answers can be converted to JSON. A node's HTTP interface requires
 /// this trait. It is implemented for every [`Agent`] whose types implement serde's traits.
-/// [`messages!`](crate::messages) derives these traits.
+/// `messages!` derives these traits.
 pub trait HttpAgent:
     Agent<Command: DeserializeOwned + Serialize, Reply: Serialize, Query: DeserializeOwned + Serialize, Answer: Serialize>
 {
@@ -47,7 +47,7 @@ impl<A> HttpAgent for A where
 
 /// The codecs of the modules that a node knows, by name.
 #[derive(Clone, Default)]
-pub(crate) struct Codecs {
+pub struct Codecs {
     codecs: BTreeMap<&'static str, Arc<dyn Codec>>,
     /// The modules whose states clients may read, each with the function that converts a state to JSON.
     states: BTreeMap<&'static str, ShowState>,
@@ -56,7 +56,7 @@ pub(crate) struct Codecs {
 }
 
 /// Writes a message for listeners as JSON text. Returns `None` if this program cannot read the message.
-pub(crate) type ShowMessage = fn(&Told) -> Option<String>;
+pub type ShowMessage = fn(&Told) -> Option<String>;
 
 /// Writes a stored state as JSON.
 type ShowState = Arc<dyn Fn(StoredState<'_>) -> Result<ExactJson, CodecError> + Send + Sync>;
@@ -64,15 +64,16 @@ type ShowState = Arc<dyn Fn(StoredState<'_>) -> Result<ExactJson, CodecError> + 
 /// The error for bytes or JSON that do not fit a module's types.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct CodecError(String);
+pub struct CodecError(String);
 
 /// The codec of one module.
-pub(crate) trait Codec: Send + Sync {
+pub trait Codec: Send + Sync {
     /// The module's version. Commands are encoded in this version.
     fn version(&self) -> u32;
 
     /// The methods and collections, if the module is written with methods or is built in.
     fn description(&self) -> Option<&'static Description>;
+    /// Encodes a command that a client has sent.
     fn command(&self, json: &[u8], integers: Integers) -> Result<Vec<u8>, CodecError>;
     /// A stored command of this version as JSON text, or `None` if this program cannot read it.
     fn stored_command(&self, version: u32, bytes: &[u8]) -> Option<String>;
@@ -86,18 +87,20 @@ pub(crate) trait Codec: Send + Sync {
     fn stored_reply(&self, bytes: &[u8]) -> Option<RawJson>;
     /// The reply as JSON text.
     fn reply(&self, bytes: &[u8]) -> Result<Returned, CodecError>;
+    /// Encodes a query that a client has sent.
     fn query(&self, json: &[u8], integers: Integers) -> Result<Vec<u8>, CodecError>;
     /// The answer as JSON text.
     fn answer(&self, bytes: &[u8]) -> Result<Returned, CodecError>;
 }
 
 impl Codecs {
-    pub(crate) fn insert<A: HttpAgent>(&mut self) {
+    /// Adds the module `A`.
+    pub fn insert<A: HttpAgent>(&mut self) {
         self.codecs.insert(A::MODULE, Arc::new(TypedCodec::<A>(PhantomData)));
     }
 
     /// Lets clients read the states of the module `A`.
-    pub(crate) fn show<A: HttpAgent + Serialize>(&mut self) {
+    pub fn show<A: HttpAgent + Serialize>(&mut self) {
         let show: ShowState = Arc::new(|stored| {
             if needs_rows_to_convert::<A>(stored.version) {
                 return Err(error("it belongs to the former code, until the next command converts it"));
@@ -109,41 +112,43 @@ impl Codecs {
     }
 
     /// Lets clients listen to the agents of the module `A`.
-    pub(crate) fn show_messages<A: Tells<Message: Serialize>>(&mut self) {
+    pub fn show_messages<A: Tells<Message: Serialize>>(&mut self) {
         self.messages.insert(A::MODULE, |told| serde_json::to_string(&listeners::read_of::<A>(told)?).ok());
     }
 
     /// Returns the function that writes the module's messages, or `None` if clients may not listen to the module.
-    pub(crate) fn messages(&self, module: &str) -> Option<ShowMessage> {
+    pub fn messages(&self, module: &str) -> Option<ShowMessage> {
         self.messages.get(module).copied()
     }
 
     /// Whether clients may read the states of `module`.
-    pub(crate) fn shows(&self, module: &str) -> bool {
+    pub fn shows(&self, module: &str) -> bool {
         self.states.contains_key(module)
     }
 
     /// The modules whose states clients may read.
-    pub(crate) fn shown(&self) -> Vec<&'static str> {
+    pub fn shown(&self) -> Vec<&'static str> {
         self.states.keys().copied().collect()
     }
 
     /// Converts a stored state to JSON. Returns `None` if clients may not read the module's states.
-    pub(crate) fn state(&self, module: &str, stored: StoredState<'_>) -> Option<Result<ExactJson, CodecError>> {
+    pub fn state(&self, module: &str, stored: StoredState<'_>) -> Option<Result<ExactJson, CodecError>> {
         Some(self.states.get(module)?(stored))
     }
 
-    pub(crate) fn get(&self, module: &str) -> Option<Arc<dyn Codec>> {
+    /// Returns the codec of a module, or `None` if the node lacks the module.
+    pub fn get(&self, module: &str) -> Option<Arc<dyn Codec>> {
         self.codecs.get(module).cloned()
     }
 
-    pub(crate) fn names(&self) -> Vec<&'static str> {
+    /// The names of all modules, sorted.
+    pub fn names(&self) -> Vec<&'static str> {
         self.codecs.keys().copied().collect()
     }
 }
 
 /// Explains why the data of a module is not shown.
-pub(crate) fn not_shown(module: &str) -> String {
+pub fn not_shown(module: &str) -> String {
     format!(
         "the type {module} does not show its state: build the node with .show_state() for it, or in Python set \
          show_state=True"
@@ -222,13 +227,13 @@ fn read_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {
 }
 
 /// Converts stored bytes to JSON text. It does not return a `Value`, which holds only 64-bit numbers.
-pub(crate) fn to_json<T: Wire + Serialize>(bytes: &[u8]) -> Result<RawJson, CodecError> {
+pub fn to_json<T: Wire + Serialize>(bytes: &[u8]) -> Result<RawJson, CodecError> {
     let value: T = decode(bytes).map_err(error)?;
     serde_json::value::to_raw_value(&value).map_err(error)
 }
 
 /// The JSON of a reply or an answer, or the error for a method that has returned `Err`.
-pub(crate) type Returned = Result<RawJson, ApiError>;
+pub type Returned = Result<RawJson, ApiError>;
 
 fn returned<T: Wire + Serialize>(bytes: &[u8], is_refusal: fn(&T) -> bool) -> Result<Returned, CodecError> {
     let value: T = decode(bytes).map_err(error)?;
@@ -268,7 +273,7 @@ const CASES: [(&str, &str); 7] = [
 ];
 
 /// Rewrites a serde error for people who write JSON and may not know Rust.
-pub(super) fn plain(message: &str) -> String {
+pub(crate) fn plain(message: &str) -> String {
     if let Some((before, after)) = message.split_once("expected struct Duration ") {
         return format!(r#"{before}expected a duration, such as {{"secs": 30, "nanos": 0}}, {after}"#);
     }
@@ -290,7 +295,7 @@ mod tests {
 
     #[test]
     fn json_inside_a_string_is_never_parsed() {
-        let read = |text: &str| from_json::<crate::modules::Json>(text.as_bytes(), Integers::Exact);
+        let read = |text: &str| from_json::<crate::Json>(text.as_bytes(), Integers::Exact);
         for name in ["$serde_json::private::RawValue", r"\u0024serde_json::private::RawValue"] {
             assert!(read(&format!(r#"[{{ "{name}": "1"}}]"#)).unwrap_err().0.contains("is reserved"), "{name}");
             assert!(read(&format!(r#"{{"text": "{name}"}}"#)).is_ok(), "{name}");
@@ -316,7 +321,7 @@ mod tests {
 
     #[test]
     fn an_older_client_leaves_out_what_is_new() {
-        crate::messages! {
+        dist_agent::messages! {
             pub enum Command {
                 Close { #[since(2)] reason: String },
                 Open { title: String, #[since(2, default = 3)] priority: u8 },
@@ -340,12 +345,12 @@ mod tests {
 
     #[test]
     fn a_command_with_a_removed_value_carries_the_hash_of_the_old_program() {
-        crate::messages! {
+        dist_agent::messages! {
             pub struct Old { text: String, loud: bool, seen: u8 }
             pub struct New { text: String, #[removed(2)] loud: bool, #[removed(2)] #[serde(skip)] seen: u8 }
         }
         impl Agent for New {
-            crate::versions!();
+            dist_agent::versions!();
             const MODULE: &'static str = "new";
             type Command = New;
             type Reply = ();

@@ -14,7 +14,7 @@ const JAVASCRIPT_EXPONENT: f64 = 1e21;
 
 /// How to interpret an integer that does not fit in 64 bits. This depends on the sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Integers {
+pub enum Integers {
     /// The sender means exactly the integer that it wrote.
     Exact,
     /// The integer may stand for a double, because JavaScript writes large doubles as integers.
@@ -22,7 +22,7 @@ pub(crate) enum Integers {
 }
 
 /// Checks that nothing was lost when the JSON `text` was parsed into `read`. The error is a message for the sender.
-pub(super) fn check(text: &[u8], read: &impl Serialize, integers: Integers) -> Result<(), String> {
+pub(crate) fn check(text: &[u8], read: &impl Serialize, integers: Integers) -> Result<(), String> {
     let mut rounded = Vec::new();
     // The member names of all open objects, each with its object's depth and its spelling. Inner objects come last.
     type Name<'a> = (usize, Cow<'a, [u8]>, &'a [u8]);
@@ -72,10 +72,10 @@ pub(super) fn check(text: &[u8], read: &impl Serialize, integers: Integers) -> R
 
 /// If an object begins with a member of this name, serde_json's `Value` parses the member's string as JSON, with a new
 /// limit for the depth. That would change the data, and nested strings could overflow the stack.
-pub(super) const RESERVED_NAME: &str = r#""$serde_json::private::RawValue""#;
+pub(crate) const RESERVED_NAME: &str = r#""$serde_json::private::RawValue""#;
 
 /// Refuses an object that begins with [`RESERVED_NAME`]. Call this before `text` is parsed.
-pub(super) fn check_reserved(text: &[u8]) -> Result<(), String> {
+pub(crate) fn check_reserved(text: &[u8]) -> Result<(), String> {
     if !text.contains(&b'$') && !text.contains(&b'\\') {
         return Ok(());
     }
@@ -89,7 +89,7 @@ pub(super) fn check_reserved(text: &[u8]) -> Result<(), String> {
     Ok(())
 }
 
-pub(super) fn reserved_name_error() -> String {
+pub(crate) fn reserved_name_error() -> String {
     format!("the member name {RESERVED_NAME} is reserved: use another name")
 }
 
@@ -176,7 +176,7 @@ fn digits(number: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::json::Json;
+    use crate::Json;
 
     #[derive(Debug, serde::Deserialize, serde::Serialize)]
     #[serde(rename_all = "snake_case")]

@@ -1,27 +1,13 @@
 //! [`Json`]: any JSON value as a type that can be replicated. It is stored as a tree, not as text.
 
-pub(crate) mod changes;
-pub(crate) mod searches;
-pub(crate) mod indexes;
-pub(crate) mod codec;
-mod app_description;
-pub(crate) mod methods;
-pub(crate) mod command_names;
-pub(crate) mod flat;
-mod search_values;
-mod message_pack;
-mod losses;
-mod spellings;
-pub(crate) mod objects;
-#[cfg(test)]
-mod random_versions;
-
 use std::borrow::Cow;
 
 use dist_agent_core::generated::schemars::{JsonSchema, Schema, SchemaGenerator};
 use rafted_value::rkyv;
 use serde::de::{self, Deserialize, Deserializer, IntoDeserializer, MapAccess, SeqAccess, Visitor};
 use serde::ser::{Serialize, Serializer};
+
+use crate::flat;
 
 /// Any JSON value. Values are compared by meaning, not by text: the order of an object's members does not matter, and 1
 /// equals 1.0.

@@ -26,7 +26,7 @@ const HIDDEN_NAME: &str = "(hidden)";
 const MAX_SHOWN_LEVELS: usize = 122;
 
 /// Converts the changes of one module.
-pub(crate) struct ChangeWriter<'a> {
+pub struct ChangeWriter<'a> {
     codecs: &'a Codecs,
     module: &'a str,
     /// Why values of the current change are not shown.
@@ -34,12 +34,13 @@ pub(crate) struct ChangeWriter<'a> {
 }
 
 impl<'a> ChangeWriter<'a> {
-    pub(crate) fn new(codecs: &'a Codecs, module: &'a str) -> Self {
+    /// Makes a writer for the agents of `module`.
+    pub fn new(codecs: &'a Codecs, module: &'a str) -> Self {
         Self { codecs, module, missing: Vec::new() }
     }
 
     /// Converts a plan. The caller sets `to` and `key`.
-    pub(crate) fn plan(&mut self, plan: &Plan) -> RewindPlan {
+    pub fn plan(&mut self, plan: &Plan) -> RewindPlan {
         RewindPlan {
             newest: plan.newest,
             changes: plan.changes,
@@ -55,7 +56,8 @@ impl<'a> ChangeWriter<'a> {
         }
     }
 
-    pub(crate) fn change(&mut self, change: &Change) -> ChangeRow {
+    /// Converts one change.
+    pub fn change(&mut self, change: &Change) -> ChangeRow {
         let (codecs, module) = (self.codecs, self.module);
         let rows = Vec::from_iter(change.rows.iter().filter_map(|row| self.row(row)));
         ChangeRow {
@@ -81,7 +83,7 @@ impl<'a> ChangeWriter<'a> {
     }
 
     /// Returns the name of a command, if this program can read it.
-    pub(crate) fn method(&self, command: &Encoded) -> Option<String> {
+    pub fn method(&self, command: &Encoded) -> Option<String> {
         let codec = self.codecs.get(self.module)?;
         let name = name_in(&guarded(|| codec.stored_command(command.version, command.bytes.as_ref()?))?)?;
         // If the command is a string or a map, the apparent name is a user's data.
@@ -205,7 +207,8 @@ fn guarded<T>(convert: impl FnOnce() -> Option<T>) -> Option<T> {
     catch_unwind(AssertUnwindSafe(convert)).ok()?
 }
 
-pub(crate) fn cause_name(cause: Cause) -> &'static str {
+/// Returns the name that a cause has in JSON.
+pub fn cause_name(cause: Cause) -> &'static str {
     match cause {
         Cause::Command => "command",
         Cause::Timer => "timer",

@@ -9,7 +9,7 @@ use dist_agent_core::generated::schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde_json::{Value, json};
 
 /// Describes a built-in module that implements the trait. `C` and `Q` are the enums of its commands and queries.
-pub(crate) const fn described<C: JsonSchema + 'static, Q: JsonSchema + 'static>(
+pub const fn described<C: JsonSchema + 'static, Q: JsonSchema + 'static>(
     methods: &'static [Method],
 ) -> Description {
     Description {
@@ -25,12 +25,12 @@ pub(crate) const fn described<C: JsonSchema + 'static, Q: JsonSchema + 'static>(
 }
 
 /// Describes a command whose reply is an `R`.
-pub(crate) const fn command<R: JsonSchema + 'static>(name: &'static str) -> Method {
+pub const fn command<R: JsonSchema + 'static>(name: &'static str) -> Method {
     Method { name, is_query: false, is_constructor: false, result: &SchemaGenerator::subschema_for::<R>, refusal: None }
 }
 
 /// Describes a query whose answer is an `A`.
-pub(crate) const fn query<A: JsonSchema + 'static>(name: &'static str) -> Method {
+pub const fn query<A: JsonSchema + 'static>(name: &'static str) -> Method {
     Method { is_query: true, ..command::<A>(name) }
 }
 
@@ -44,7 +44,7 @@ fn bodies(description: &Description, is_query: bool, generator: &mut SchemaGener
 
 /// Adds the module's own routes for commands, queries, listeners and indexes. They are copies of the general ones, with
 /// precise types. Each request, result and refusal has its method's name as its title, by which `ctl types` pairs them.
-pub(crate) fn add_to_openapi(openapi: &mut Value, module: &str, description: &Description) {
+pub fn add_to_openapi(openapi: &mut Value, module: &str, description: &Description) {
     let settings = SchemaSettings::draft2020_12();
     let (mut inputs, mut outputs) = (settings.clone().into_generator(), settings.for_serialize().into_generator());
     for (general, field, is_query) in
@@ -127,7 +127,7 @@ fn copy_route<'a>(
 }
 
 /// Lists the commands, and then the queries.
-pub(crate) fn rows(description: &Description) -> Vec<MethodRow> {
+pub fn rows(description: &Description) -> Vec<MethodRow> {
     let settings = SchemaSettings::draft2020_12().with(|all| all.inline_subschemas = true);
     let mut generator = settings.into_generator();
     let row = |(method, schema): (&Method, Value)| MethodRow {

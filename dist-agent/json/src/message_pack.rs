@@ -8,7 +8,7 @@ use serde::ser::{Error, Serialize, SerializeMap, SerializeSeq, Serializer};
 const MAX_LEVELS: usize = 159;
 
 /// Serializes the value at the start of `bytes`. Fails if the value is invalid, or JSON cannot express it.
-pub(super) fn transcode<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+pub(crate) fn transcode<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
     Reader { rest: &Cell::new(bytes), levels_left: MAX_LEVELS }.serialize(serializer)
 }
 

@@ -8,11 +8,13 @@ use serde::de::{
     Visitor,
 };
 
-pub(crate) fn from_slice<'de, T: Deserialize<'de>>(json: &'de [u8]) -> serde_json::Result<T> {
+/// Parses bytes.
+pub fn from_slice<'de, T: Deserialize<'de>>(json: &'de [u8]) -> serde_json::Result<T> {
     read(serde_json::Deserializer::from_slice(json))
 }
 
-pub(crate) fn from_str<'de, T: Deserialize<'de>>(json: &'de str) -> serde_json::Result<T> {
+/// Parses text.
+pub fn from_str<'de, T: Deserialize<'de>>(json: &'de str) -> serde_json::Result<T> {
     read(serde_json::Deserializer::from_str(json))
 }
 

@@ -10,12 +10,12 @@ use serde::de::DeserializeOwned;
 use super::objects;
 
 /// The maximum number of corrections in one request. It is limited because the request is parsed again after each.
-pub(super) const MAX_CORRECTIONS: usize = 64;
+pub(crate) const MAX_CORRECTIONS: usize = 64;
 
 /// A double holds every integer with this many digits. The sender may already have rounded a longer number.
 const MAX_EXACT_DIGITS: usize = f64::DIGITS as usize;
 
-pub(super) fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {
+pub(crate) fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {
     let (mut result, mut text) = (objects::from_slice(json), Cow::Borrowed(json));
     for _ in 0..MAX_CORRECTIONS {
         if result.as_ref().err().and_then(|error| correct(&mut text, error)).is_none() {

@@ -4,7 +4,7 @@ use serde::de::value::Error;
 use serde::de::{DeserializeOwned, Deserializer, Error as _, Visitor};
 
 /// Returns the names that the variants of `T` have in JSON. The list is empty unless serde reads `T` as an enum.
-pub(crate) fn variants<T: DeserializeOwned>() -> &'static [&'static str] {
+pub fn variants<T: DeserializeOwned>() -> &'static [&'static str] {
     let mut names: &[&str] = &[];
     drop(T::deserialize(Probe(&mut names)));
     names

@@ -27,23 +27,29 @@ const NO_INDEX: &str = "-";
 const DESCRIBED_LEVELS: usize = 3;
 
 /// The address of a search.
-pub(crate) struct Searched<'a> {
-    pub(crate) codecs: &'a Codecs,
-    pub(crate) codec: &'a dyn Codec,
-    pub(crate) registry: &'a Registry,
-    pub(crate) quota: &'a str,
-    pub(crate) module: &'a str,
-    pub(crate) index: &'a str,
+pub struct Searched<'a> {
+    /// The codecs of all modules.
+    pub codecs: &'a Codecs,
+    /// The codec of the searched module.
+    pub codec: &'a dyn Codec,
+    /// The node's modules.
+    pub registry: &'a Registry,
+    /// The searched quota.
+    pub quota: &'a str,
+    /// The searched module.
+    pub module: &'a str,
+    /// The index, as the request's path names it.
+    pub index: &'a str,
 }
 
 impl Searched<'_> {
     /// Returns `None` if the search uses no index.
-    pub(crate) fn index(&self) -> Result<Option<JsonIndex>, ApiError> {
+    pub fn index(&self) -> Result<Option<JsonIndex>, ApiError> {
         (self.index != NO_INDEX).then(|| JsonIndex::named(self.codec, self.module, self.index)).transpose()
     }
 
     /// Returns the selection of a search, and its encoded query.
-    pub(crate) fn find(&self, body: Find, integers: Integers) -> Result<(Selection, Option<Vec<u8>>), ApiError> {
+    pub fn find(&self, body: Find, integers: Integers) -> Result<(Selection, Option<Vec<u8>>), ApiError> {
         let Find {
             prefix,
             from,
@@ -71,7 +77,7 @@ impl Searched<'_> {
     }
 
     /// Returns the selection of a count, and whether it asks for groups.
-    pub(crate) fn count(&self, mut body: Count) -> Result<(Selection, bool), ApiError> {
+    pub fn count(&self, mut body: Count) -> Result<(Selection, bool), ApiError> {
         let has_groups = body.by.is_some() || body.of.is_some();
         let (by, of) = (body.by.take().unwrap_or_default(), body.of.take().unwrap_or_default());
         Ok((self.select(body, Select { by, of, ..Select::default() })?, has_groups))
@@ -113,7 +119,7 @@ impl Searched<'_> {
 }
 
 /// Describes a module's state as searches see it. OpenAPI has the result in `x-states`, for the web page.
-pub(crate) fn describe_state(view: &View) -> Value {
+pub fn describe_state(view: &View) -> Value {
     describe_shape(view, 0, DESCRIBED_LEVELS)
 }
 
@@ -156,7 +162,7 @@ fn describe_shape(view: &View, position: usize, levels: usize) -> Value {
 }
 
 /// Reads the body of a search or count. An empty body selects all entries.
-pub(crate) fn read<T: DeserializeOwned + Default>(
+pub fn read<T: DeserializeOwned + Default>(
     json: &[u8],
     parse: impl FnOnce(&[u8]) -> Result<T, ApiError>,
 ) -> Result<T, ApiError> {
@@ -194,19 +200,20 @@ fn bound<'a>(
 }
 
 /// Returns the answer to a count that asks for groups.
-pub(crate) fn grouped(groups: &[Group]) -> Result<Counted, ApiError> {
+pub fn grouped(groups: &[Group]) -> Result<Counted, ApiError> {
     let json =
         serde_json::value::to_raw_value(groups).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
     Ok(Counted { count: groups.iter().map(|group| group.count).sum(), next: None, groups: Some(json) })
 }
 
-pub(crate) fn answer_as_json(codec: &dyn Codec, caller: &Caller, answer: Result<Vec<u8>, AgentError>) -> Returned {
+/// Converts one agent's answer to a query, or its error as `caller` may see it.
+pub fn answer_as_json(codec: &dyn Codec, caller: &Caller, answer: Result<Vec<u8>, AgentError>) -> Returned {
     let answer = answer.map_err(|error| ApiError::from(error).shown_to(caller))?;
     codec.answer(&answer).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?
 }
 
 /// Writes the JSON of `FoundAgents`. Building that type would allocate, parse and copy each value again.
-pub(crate) fn write_page(
+pub fn write_page(
     json: &mut Vec<u8>,
     index: Option<JsonIndex>,
     page: EncodedPage,

@@ -22,7 +22,7 @@ const MAX_INLINED: usize = 1_024;
 type Definitions = Map<String, Value>;
 type ShowMember = fn(&mut &[u8], &mut Vec<u8>) -> Option<()>;
 
-pub(super) fn describe(module: &'static AppModule, has_tasks: bool) -> Description {
+pub(crate) fn describe(module: &'static AppModule, has_tasks: bool) -> Description {
     let class = module.manifest();
     let definitions = &class.definitions;
     let is_removed = |name: &str| module.is_removed((1, json!({name: {}}).to_string().as_bytes()), class.version);

@@ -21,7 +21,7 @@ const MAX_QUOTED_CHARS: usize = 100;
 
 /// One index of a module.
 #[derive(Clone, Copy)]
-pub(crate) struct JsonIndex {
+pub struct JsonIndex {
     index: &'static DescribedIndex,
     rounds_decimals: bool,
 }
@@ -32,11 +32,12 @@ impl JsonIndex {
     }
 
     /// Until an upgrade is finalized, the entries have rounded decimals. So a search must round its own, too.
-    pub(crate) fn rounding(self, rounds_decimals: bool) -> Self {
+    pub fn rounding(self, rounds_decimals: bool) -> Self {
         Self { rounds_decimals, ..self }
     }
 
-    pub(crate) fn named(codec: &dyn Codec, module: &str, name: &str) -> Result<Self, ApiError> {
+    /// Finds an index of a module. The error lists the module's indexes.
+    pub fn named(codec: &dyn Codec, module: &str, name: &str) -> Result<Self, ApiError> {
         let all = codec.description().map(|description| description.indexes).unwrap_or_default();
         all.iter().find(|index| index.name == name).map(Self::new).ok_or_else(|| {
             let advice = match all {
@@ -48,7 +49,7 @@ impl JsonIndex {
     }
 
     /// Selects values by the JSON texts of their members. The bounds apply to the member after the prefix.
-    pub(crate) fn selection(
+    pub fn selection(
         self,
         quota: &str,
         module: &str,
@@ -89,7 +90,7 @@ impl JsonIndex {
     }
 
     /// Appends the value of a row as JSON. Only a tuple becomes an array.
-    pub(crate) fn write_value(self, mut encoded: &[u8], json: &mut Vec<u8>) -> Result<(), ApiError> {
+    pub fn write_value(self, mut encoded: &[u8], json: &mut Vec<u8>) -> Result<(), ApiError> {
         let is_tuple = self.index.members.len() > 1;
         for (position, member) in self.index.members.iter().enumerate() {
             if is_tuple {
@@ -141,7 +142,7 @@ impl JsonIndex {
 }
 
 /// Describes the indexes of a module, if it has any.
-pub(crate) fn descriptions(description: &Description) -> Option<Vec<IndexDescription>> {
+pub fn descriptions(description: &Description) -> Option<Vec<IndexDescription>> {
     let member = |member: &Member| {
         let mut generator = SchemaSettings::draft2020_12().with(|all| all.inline_subschemas = true).into_generator();
         IndexMember { r#type: member.type_name.to_owned(), schema: (member.schema)(&mut generator).to_value() }

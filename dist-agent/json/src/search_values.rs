@@ -18,7 +18,7 @@ const NANOS_PER_SECOND: i128 = 1_000_000_000;
 /// A type of member that accepts further spellings. OpenAPI has the serialized names, for `ctl types`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Format {
+pub(crate) enum Format {
     /// An app's `datetime`, in milliseconds. It may be negative.
     #[serde(rename = "date-time")]
     AppTime,
@@ -41,7 +41,7 @@ pub(super) enum Format {
 
 /// The use of a value in a search.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Place {
+pub(crate) enum Place {
     Prefix,
     /// `from` or `before`: the range is cut just below the value.
     Below,
@@ -51,7 +51,7 @@ pub(super) enum Place {
 
 impl Format {
     /// Returns the format of each member.
-    pub(super) fn of_members(index: &DescribedIndex) -> Vec<Option<Self>> {
+    pub(crate) fn of_members(index: &DescribedIndex) -> Vec<Option<Self>> {
         let name = (index.value_type)();
         if name.starts_with("json(") {
             let of_app = |member: &Member| Self::of_app((member.schema)(&mut SchemaGenerator::default()).as_value());
@@ -94,7 +94,7 @@ impl Format {
     }
 
     /// Returns `None` if the member's own parser should get the JSON unchanged.
-    pub(super) fn rewrite(self, json: &str, place: Place, zone: Option<&TimeZone>) -> Result<Option<Value>, String> {
+    pub(crate) fn rewrite(self, json: &str, place: Place, zone: Option<&TimeZone>) -> Result<Option<Value>, String> {
         let Ok(text) = serde_json::from_str::<String>(json) else { return self.rewrite_other(json.trim()) };
         let millis = |nanos: i128| json!(nanos.div_euclid(NANOS_PER_MILLI) as i64);
         Ok(match self {

@@ -12,11 +12,11 @@ use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::state::StoredState;
 
 use super::{Codec, CodecError, Codecs, Integers, Returned, error};
-use crate::node::json::{app_description, losses};
+use crate::{app_description, losses};
 
 impl Codecs {
     /// Adds a module of an app. If the app has tasks, they can stream text to the module's listeners.
-    pub(crate) fn insert_app(&mut self, module: &'static AppModule, has_tasks: bool) {
+    pub fn insert_app(&mut self, module: &'static AppModule, has_tasks: bool) {
         let class: &'static ModuleManifest = module.manifest();
         let name = class.name.as_str();
         let description = Box::leak(Box::new(app_description::describe(module, has_tasks)));
