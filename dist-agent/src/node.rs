@@ -24,7 +24,6 @@ mod own_code;
 mod http_sink;
 pub(crate) mod cli;
 mod http;
-mod measuring;
 mod certificates;
 mod host_names;
 mod traces;
@@ -36,7 +35,6 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dist_agent_json::codec::{Codecs, to_json};
 use dist_agent_core::agent::effects::{Delivery, NotDelivered, Sink, SinkAnswer};
 use dist_agent_core::agent::hook::AgentHook;
 use dist_agent_core::agent::listeners::Tells;
@@ -44,6 +42,7 @@ use dist_agent_core::agent::methods::{Methods, Unsent};
 use dist_agent_core::agents::Agents;
 use dist_agent_core::generated::show_state;
 use dist_agent_core::state_machine::registry::{RegisterError, Registry, RegistryBuilder};
+use dist_agent_json::codec::{Codecs, to_json};
 use parking_lot::Mutex;
 use serde::Serialize;
 
@@ -126,9 +125,7 @@ impl NodeBuilder {
     fn serve<A: HttpAgent>(&mut self) {
         self.codecs.insert::<A>();
         self.modules.add(|registry| {
-            registry
-                .shown_replies
-                .insert(A::MODULE, |reply| Some(to_json::<A::Reply>(reply).ok()?.to_string()));
+            registry.shown_replies.insert(A::MODULE, |reply| Some(to_json::<A::Reply>(reply).ok()?.to_string()));
             Ok(())
         });
     }

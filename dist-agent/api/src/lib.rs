@@ -21,9 +21,10 @@ pub mod conversion;
 mod refusal;
 mod code;
 mod role;
+mod uptime;
 
 pub use crate::location::{Location, without_secrets};
-pub use crate::{code::Code, refusal::RefusalReason, role::Role};
+pub use crate::{code::Code, refusal::RefusalReason, role::Role, uptime::uptime};
 #[cfg(feature = "json")]
 pub use crate::{
     command_name::name_in,

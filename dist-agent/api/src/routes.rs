@@ -140,10 +140,10 @@ routes! {
     HISTORY = GET "/v1/agents/{quota}/{module}/{key}/history", ADMIN,
         agents::history::read(PageQuery, ()) -> HistoryPage, errors: &[409];
     /// Lists the failures of agents' code in the last hour, by cause, the newest first.
-    FAILURES = GET "/v1/failures", ADMIN, failures::of_all((), ()) -> FailureList;
+    FAILURES = GET "/v1/failures", ADMIN, monitoring::failures((), ()) -> FailureList;
     /// Lists the failures of one agent's code in the last hour, by cause, the newest first.
     AGENT_FAILURES = GET "/v1/agents/{quota}/{module}/{key}/failures", ADMIN,
-        failures::of_agent((), ()) -> FailureList;
+        monitoring::failures_of_agent((), ()) -> FailureList;
     /// Lists the agents that have changed or ended since a time. A page may be empty although more pages follow.
     CHANGED = GET "/v1/changed/{quota}/{module}", ADMIN,
         agents::history::changed(ChangedQuery, ()) -> ChangedAgents, errors: &[409];
@@ -206,7 +206,7 @@ routes! {
     /// Lists the shards of a keyspace, sorted by hash range.
     SHARDS = GET "/v1/keyspaces/{keyspace}/shards", READ, keyspaces::shards(PageQuery, ()) -> ShardList;
     /// Lists the shards of all keyspaces, sorted by keyspace and hash range.
-    ALL_SHARDS = GET "/v1/shards", READ, numbers::shards(PageQuery, ()) -> AllShards;
+    ALL_SHARDS = GET "/v1/shards", READ, monitoring::shards(PageQuery, ()) -> AllShards;
 
     /// Lists the nodes, sorted by name.
     NODES = GET "/v1/nodes", READ, cluster::nodes(PageQuery, ()) -> NodeList;
@@ -232,14 +232,14 @@ routes! {
     WHO_AM_I = GET "/v1/whoami", READ, about::whoami((), ()) -> WhoAmI;
 
     /// Lists the problems of the cluster, with commands to fix them. The status is 200 even if there are problems.
-    HEALTH = GET "/v1/health", READ, health::health((), ()) -> Health;
+    HEALTH = GET "/v1/health", READ, monitoring::health((), ()) -> Health;
     /// Returns each node's statistics for the last ten minutes, with a sample every 2 s.
-    STATS = GET "/v1/stats", READ, numbers::stats(StatsQuery, ()) -> Stats;
+    STATS = GET "/v1/stats", READ, monitoring::stats(StatsQuery, ()) -> Stats;
     /// Lists the keys with the most requests in the last few seconds.
-    HOT = GET "/v1/hot", READ, numbers::hot((), ()) -> Hot;
+    HOT = GET "/v1/hot", READ, monitoring::hot((), ()) -> Hot;
     /// Streams the events of the cluster, as soon as this node notices them. The first event is `listening`. If you
     /// fetch lists such as `/v1/nodes` after it, you miss no change. A slow client gets the event `missed`.
-    CLUSTER_EVENTS = GET "/v1/events", READ, events::listen(EventsQuery, ()) -> RecentEvents,
+    CLUSTER_EVENTS = GET "/v1/events", READ, monitoring::events(EventsQuery, ()) -> RecentEvents,
         headers: &[LastEventId], media: Some(EVENTS);
 
     /// Returns whether the nodes can be downgraded, and until when.
@@ -310,7 +310,7 @@ routes! {
     /// voters and have caught up, or have made no progress for 60 s. Until then, the error names the missing replicas.
     READY = GET "/readyz", ANYONE, readyz((), ()) -> (), is_early: true, errors: &[503];
     /// Returns the metrics, in Prometheus's text format.
-    METRICS = GET "/metrics", READ, metrics_page((), ()) -> (), is_early: true;
+    METRICS = GET "/metrics", READ, monitoring::metrics((), ()) -> (), is_early: true;
     /// Returns the state of the cluster as plain HTML. Clients that explicitly accept `text/html`, such as browsers,
     /// get the interactive web page instead, even without a token.
     PAGE = GET "/", READ, page((), ()) -> (), is_early: true, media: Some("text/html"), errors: &[503];

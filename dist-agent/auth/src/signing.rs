@@ -98,12 +98,7 @@ impl IntoResponse for SignError {
 }
 
 /// Returns a token that this node accepts.
-pub fn sign(
-    clients: &Clients,
-    subject: &str,
-    valid_for: Duration,
-    grants: &[UserGrant],
-) -> Result<String, SignError> {
+pub fn sign(clients: &Clients, subject: &str, valid_for: Duration, grants: &[UserGrant]) -> Result<String, SignError> {
     let Some((signer, Some(secret))) = clients.own_signer.as_ref().map(|signer| (signer, signer.own_secret())) else {
         let remedy = "the file of --tokens needs a [[signer]] with a `secret`, `own_routes = true` and no `issuer`";
         return Err(SignError::internal(remedy.into()));

@@ -10,6 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use dist_agent_api::uptime;
 
 use super::{
     client::{Client, Request, escaped},
@@ -24,7 +25,7 @@ use super::{
     ranges::ViewPair,
     record::Report,
     signals,
-    table::{grouped, table, uptime},
+    table::{grouped, table},
     view::{self, NodeLoad, View},
 };
 

@@ -1,7 +1,5 @@
 //! Formats plain-text tables, with text aligned to the left and numbers to the right.
 
-use std::time::Duration;
-
 /// Formats the rows as aligned columns below a line of titles. Missing cells are left empty.
 pub fn table(titles: &[&str], rows: &[Vec<String>]) -> String {
     let is_number = |row: &Vec<String>, column: usize| row.get(column).is_some_and(|text| is_number(text));
@@ -78,17 +76,12 @@ pub fn grouped(number: u64) -> String {
     text
 }
 
-/// Formats a duration compactly: 75 seconds become `1m15s`.
-pub fn uptime(duration: Duration) -> String {
-    match duration.as_secs() {
-        seconds @ 0..60 => format!("{seconds}s"),
-        seconds @ 60..3600 => format!("{}m{:02}s", seconds / 60, seconds % 60),
-        seconds => format!("{}h{:02}m", seconds / 3600, seconds / 60 % 60),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use dist_agent_api::uptime;
+
     use super::*;
 
     #[test]

@@ -4,10 +4,10 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use dist_agent_api::name_in;
 use dist_agent_api::bodies::{
     ChangeRow, ChangedCollection, ChangedRow, ChangedTimer, ExactJson, RawJson, RewindPlan, SentEffectRow,
 };
+use dist_agent_api::name_in;
 use dist_agent_api::time::rfc3339;
 use dist_agent_core::agent::methods::description::Collection;
 use dist_agent_core::agents::history::{Change, Plan};

@@ -9,9 +9,7 @@ use dist_agent_core::generated::schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde_json::{Value, json};
 
 /// Describes a built-in module that implements the trait. `C` and `Q` are the enums of its commands and queries.
-pub const fn described<C: JsonSchema + 'static, Q: JsonSchema + 'static>(
-    methods: &'static [Method],
-) -> Description {
+pub const fn described<C: JsonSchema + 'static, Q: JsonSchema + 'static>(methods: &'static [Method]) -> Description {
     Description {
         commands: &C::json_schema,
         queries: &Q::json_schema,

@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use dist_agent_json::codec::Codecs;
 use dist_agent_app::pool::{Pool, PoolConfig};
 use dist_agent_app::versions::TypeRecord;
 use dist_agent_app::{module, tasks};
 use dist_agent_core::state_machine::registry::{Registry, RegistryBuilder};
-
+use dist_agent_json::codec::Codecs;
 
 /// A running app. Dropping it ends the runners. The pool itself is never dropped, because modules are static.
 pub(super) struct App {

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use dist_agent_auth::followed_file::follow;
 use batched_comm::error::IdentityError;
 use batched_comm::{Endpoint, Identity, tls};
+use dist_agent_auth::followed_file::follow;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;

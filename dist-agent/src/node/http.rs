@@ -6,30 +6,19 @@ pub(crate) mod own_routes;
 pub(crate) mod readiness;
 pub(crate) mod plain_page;
 mod about;
-mod failures;
+mod monitoring;
 mod agents;
 mod backup;
 mod cluster;
-pub(crate) mod sampling;
-mod events;
-mod health;
 mod last_backup;
 mod keyspaces;
 mod kv;
 mod expiry;
-mod numbers;
-pub(crate) mod peers;
-mod lasting;
-mod problems;
 pub(crate) mod quotas;
 mod recovery;
 mod upgrade;
 mod workers;
-mod exposition;
 pub(crate) mod live_workers;
-pub(crate) mod state;
-mod series;
-pub(crate) mod meanings;
 mod unread;
 mod admission;
 mod cross_origin;
@@ -39,17 +28,12 @@ mod leader_hint;
 mod request;
 pub(crate) mod connections;
 mod sse;
-mod stream_limit;
 mod dashboard;
 
 use std::pin::pin;
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-use dist_agent_json::codec::Codecs;
-use dist_agent_json::methods::add_to_openapi;
-use dist_agent_json::searches::describe_state;
-use dist_agent_auth::Clients;
 use axum::Router;
 use axum::extract::{MatchedPath, Request, State};
 use axum::handler::Handler;
@@ -61,16 +45,17 @@ use dist_agent_api::{Code, Endpoint, Route};
 use dist_agent_app::pool::Pool;
 use dist_agent_core::local_node::check_leaders;
 use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_json::codec::Codecs;
+use dist_agent_json::methods::add_to_openapi;
+use dist_agent_json::searches::describe_state;
+use dist_agent_monitor::serving::Serving;
+use dist_agent_monitor::{Monitor, count_request};
 use metrics_exporter_prometheus::PrometheusHandle;
-use parking_lot::Mutex;
 use raft_fleet::Fleet;
 use tokio::sync::watch;
 use tracing::Instrument as _;
 
 use self::answer::Returns;
-use super::http::state::Serving;
-use super::measuring::Measurements;
-use super::measuring::history::TimeLine;
 use super::traces;
 
 pub(crate) use self::admission::Admission;
@@ -89,27 +74,16 @@ const STREAM_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) type Shared = Arc<SharedState>;
 
 pub(crate) struct SharedState {
-    /// The fleet, which runs this node's Raft groups. It is set once the node has read its log.
-    fleet: OnceLock<Fleet>,
+    pub(crate) monitor: Arc<Monitor>,
     codecs: Codecs,
-    /// The file of `--tokens`, if there is one.
-    clients: OnceLock<watch::Receiver<Arc<Clients>>>,
     /// The parts of the node that handlers use. It is `None` before the node begins serving, and after the node has
     /// stopped serving.
     serving: watch::Receiver<Option<Arc<Serving>>>,
     /// The reason why the node is not ready yet; `None` once it is ready.
     not_ready_reason: watch::Receiver<Option<String>>,
     metrics: Option<PrometheusHandle>,
-    /// The runners of `--app`.
-    app: Option<Arc<Pool>>,
-    events: events::Events,
-    measurements: Measurements,
-    lasting: lasting::Lasting,
-    /// Converts the timestamps of other nodes' metric samples to this node's clock.
-    time_line: Mutex<TimeLine>,
     /// The time and the result of the last call to `check_leaders`.
     probed: tokio::sync::Mutex<Option<(Instant, Result<(), String>)>>,
-    streams: stream_limit::StreamLimit,
     /// Whether the node is shutting down. A shutdown begins with a delay, which gives load balancers time to notice it.
     /// During that delay, the flag is already set, but the node keeps serving.
     is_stopping: watch::Sender<bool>,
@@ -125,18 +99,11 @@ impl SharedState {
         max_listeners: u32,
     ) -> Shared {
         Arc::new(Self {
-            fleet: OnceLock::new(),
+            monitor: Arc::new(Monitor::new(serving.clone(), app, connections::max_listeners(max_listeners))),
             codecs,
-            clients: OnceLock::new(),
             serving,
             not_ready_reason,
             metrics,
-            app,
-            events: events::Events::default(),
-            measurements: Measurements::default(),
-            lasting: lasting::Lasting::default(),
-            time_line: Mutex::default(),
-            streams: stream_limit::StreamLimit::new(connections::max_listeners(max_listeners)),
             probed: tokio::sync::Mutex::default(),
             is_stopping: watch::Sender::new(false),
         })
@@ -151,7 +118,7 @@ impl SharedState {
 
     /// Explains why the node is not serving.
     fn not_serving(&self) -> String {
-        let starting = self.fleet().filter(|_| !*self.is_stopping.borrow());
+        let starting = self.monitor.fleet().filter(|_| !*self.is_stopping.borrow());
         let reason = |fleet: &Fleet| readiness::stopped_reason(&fleet.stopped_replicas()).or_else(|| fleet.waits_for());
         match starting.and_then(reason) {
             Some(reason) => format!("this node does not serve yet: {reason}"),
@@ -165,20 +132,6 @@ impl SharedState {
     /// closed after its next answer.
     pub(crate) fn announce_stop(&self) {
         self.is_stopping.send_replace(true);
-    }
-
-    /// Sets the fleet, once the node runs.
-    pub(crate) fn set_fleet(&self, fleet: Fleet) {
-        // `set` cannot fail, because a node starts only once.
-        let _ = self.fleet.set(fleet);
-    }
-
-    pub(crate) fn set_clients(&self, clients: watch::Receiver<Arc<Clients>>) {
-        let _ = self.clients.set(clients);
-    }
-
-    fn fleet(&self) -> Option<&Fleet> {
-        self.fleet.get()
     }
 
     /// Waits until the node begins serving or begins to stop. Gives up after [`STREAM_TIMEOUT`].
@@ -305,7 +258,7 @@ async fn count<F: Future<Output = Response>>(
     // would be expensive.
     let response = pin!(answer(request)).instrument(span.clone()).await;
     traces::answered(&span, response.status());
-    series::count(method, route, response.status(), started.elapsed());
+    count_request(method, route, response.status().as_u16(), started.elapsed());
     response
 }
 
@@ -351,20 +304,6 @@ async fn readyz(State(shared): State<Shared>) -> Result<Response, ApiError> {
         None => Ok("ready\n".into_response()),
         Some(reason) => Err(ApiError::new(Code::NotReady, reason)),
     }
-}
-
-async fn metrics_page(State(shared): State<Shared>) -> Result<Response, ApiError> {
-    let metrics = shared.metrics.as_ref();
-    let metrics = metrics.ok_or_else(|| ApiError::new(Code::NotFound, "this program records no metrics"))?;
-    if let Ok(serving) = shared.serving() {
-        serving.agents.kv().inspect(|kv| kv.record_metrics());
-    }
-    let problems = exposition::problems(&health::known_here(&shared).await);
-    let counted = exposition::render(&shared.measurements, shared.serving().ok().as_deref(), shared.streams.open());
-    let runners = shared.app.as_ref().map(|pool| exposition::runners(pool.stats())).unwrap_or_default();
-    let text =
-        metrics.render() + &counted + &runners + &problems + &exposition::last_backup(shared.lasting.last_backup_ms());
-    Ok(([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response())
 }
 
 async fn page(State(shared): State<Shared>, headers: HeaderMap) -> Response {

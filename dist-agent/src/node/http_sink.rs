@@ -18,13 +18,13 @@ mod signature;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use dist_agent_json::codec::{Codec, Codecs, Integers};
-use dist_agent_api::name_in;
 use axum::body::Body;
 use dist_agent_api::bodies::MAX_BODY_BYTES;
+use dist_agent_api::name_in;
 use dist_agent_core::agent::effects::{Delivery, NotDelivered, SinkAnswer};
 use dist_agent_core::agents::Agents;
 use dist_agent_core::state_machine::registry::RegistryBuilder;
+use dist_agent_json::codec::{Codec, Codecs, Integers};
 use hyper::Request;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, USER_AGENT};
 use rafted_value::Gate;

@@ -8,7 +8,6 @@ mod schedule;
 mod timer;
 mod topic;
 
-use dist_agent_json::methods::{command, described, query};
 use dist_agent_core::agent::methods::context::Context;
 use dist_agent_core::agent::methods::description::Description;
 use dist_agent_core::agent::module::BuiltIn;
@@ -17,13 +16,14 @@ use dist_agent_core::generated::schemars::{self, JsonSchema};
 use dist_agent_core::id::AgentId;
 use dist_agent_core::stored::state::HandlerError;
 use dist_agent_core::stored::timers::OnTick;
+use dist_agent_json::methods::{command, described, query};
 
 pub(crate) use self::list::JsonList;
 pub(crate) use self::schedule::Schedule;
 pub(crate) use self::timer::SinkTimer;
 pub use self::topic::{Published, Topic, TopicCommand, TopicQuery};
-pub use dist_agent_json::Json;
 pub use dist_agent_core::budget::Budget;
+pub use dist_agent_json::Json;
 
 /// Each lease is an agent. If a lease is free and gets no command for this many ticks, that agent is removed. With
 /// ticks of one second, this is one hour.

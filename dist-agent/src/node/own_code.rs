@@ -11,12 +11,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dist_agent_auth::{Clients, SignError, UserGrant, sign};
 use axum::Router;
+use dist_agent_auth::{Clients, SignError, UserGrant, sign};
 use dist_agent_core::agent::module::panic_message;
 use dist_agent_core::agents::Agents;
 use dist_agent_core::blob::Blob;
 use dist_agent_core::stored::message::AgentCell;
+use dist_agent_monitor::serving::Serving;
 use futures_util::FutureExt as _;
 use raft_fleet::Fleet;
 use raft_kv::{KeyedTypes, KeyedValue as _, Kv};
@@ -26,7 +27,6 @@ use tokio::task::JoinSet;
 
 use super::NodeBuilder;
 use super::http::own_routes;
-use super::http::state::Serving;
 
 /// How long a stopping node waits for the code of [`NodeBuilder::run`].
 pub(super) const RUN_STOP_TIMEOUT: Duration = Duration::from_secs(10);

@@ -13,9 +13,8 @@ use dist_agent_app::pool::PoolConfig;
 use dist_agent_app::versions::TypeRecord;
 use dist_agent_core::node_support::own_name::own_name;
 use dist_agent_core::state_machine::registry::{RegisterError, Registry};
-use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+use metrics_exporter_prometheus::PrometheusHandle;
 use raft_fleet::{FleetError, NodeFailure};
-use rafted_value::stats::TIME_BOUNDS_MICROS;
 use tokio::task::JoinSet;
 use tracing::Subscriber;
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -25,7 +24,6 @@ use tracing_subscriber::{EnvFilter, Layer};
 
 use super::app::App;
 use super::cli::{recover_cluster, salvage, wal};
-use super::http::meanings;
 use super::server::{Server, ServerError, ServerParts};
 use super::settings::{Command, CommandLine, LogFormat, NodeArgs, TlsCommand};
 use super::traces::Traces;
@@ -95,7 +93,7 @@ fn node(args: &NodeArgs, builder: NodeBuilder) -> Result<ExitCode, Box<dyn Error
     let traces = Traces::start(&args.name);
     start_logging(args.log_format, &traces);
     traces.log_status();
-    let metrics = start_metrics()?;
+    let metrics = dist_agent_monitor::install_recorder()?;
     let runtime = threads::runtime(args.threads)?;
     let mut builder = builder.completed();
     // A broken app ends the node before it joins its cluster, which stops a rollout.
@@ -306,15 +304,6 @@ where
 /// Whether to use colours. As <https://no-color.org> defines, an empty `NO_COLOR` counts as not set.
 fn has_colours(is_terminal: bool, no_color: Option<OsString>) -> bool {
     is_terminal && no_color.is_none_or(|value| value.is_empty())
-}
-
-fn start_metrics() -> Result<PrometheusHandle, metrics_exporter_prometheus::BuildError> {
-    let seconds = TIME_BOUNDS_MICROS.map(|micros| micros as f64 / 1e6);
-    let metrics = PrometheusBuilder::new()
-        .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &seconds)?
-        .install_recorder()?;
-    meanings::describe();
-    Ok(metrics)
 }
 
 /// Periodically sorts recorded durations into histogram buckets, until the future is dropped. Otherwise, the durations

@@ -4,12 +4,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use dist_agent_json::codec::Codecs;
-use dist_agent_auth::followed_file::combine;
-use dist_agent_auth::{Clients, follow};
 use batched_comm::Identity;
 use dist_agent_app::pool::Pool;
 use dist_agent_app::versions::{ReleaseRecord, TypeRecord};
+use dist_agent_auth::followed_file::combine;
+use dist_agent_auth::{Clients, follow};
 use dist_agent_backup::serving::restores::OWN_CODE_ATTRIBUTE;
 use dist_agent_core::agents::data_limit::Size;
 use dist_agent_core::agents::{Agents, NodeOwner};
@@ -18,6 +17,9 @@ use dist_agent_core::local_node::LocalNode;
 use dist_agent_core::memory_limit::memory_limit;
 use dist_agent_core::node_support::text_file::FileError;
 use dist_agent_core::state_machine::registry::Registry;
+use dist_agent_json::codec::Codecs;
+use dist_agent_monitor::WatchedFiles;
+use dist_agent_monitor::serving::{COMMIT_ATTRIBUTE, HTTP_ATTRIBUTE, STARTED_ATTRIBUTE, Serving, VERSION_ATTRIBUTE};
 use metrics_exporter_prometheus::PrometheusHandle;
 use raft_fleet::{Advice, Fleet, FleetBuilder, FleetConfig, FleetError, NodeFailure};
 use rafted_value::StoreConfig;
@@ -32,9 +34,7 @@ use super::http::connections::{self, Routes};
 use super::http::for_tasks;
 use super::http::own_routes::OwnRoutes;
 use super::http::readiness::Readiness;
-use super::http::state::{COMMIT_ATTRIBUTE, HTTP_ATTRIBUTE, STARTED_ATTRIBUTE, Serving, VERSION_ATTRIBUTE};
-use super::http::{Admission, Shared, SharedState, peers, router, sampling};
-use super::measuring::WatchedFiles;
+use super::http::{Admission, Shared, SharedState, router};
 use super::own_code::{OwnCode, OwnCodeError, OwnTasks};
 use super::settings::{COMMIT, NodeArgs};
 use super::{app_rollout, threads};
@@ -135,7 +135,7 @@ impl Server {
             args.http.max_listeners,
         );
         let clients = admission.clients.clone();
-        clients.iter().for_each(|clients| shared.set_clients(clients.clone()));
+        clients.iter().for_each(|clients| shared.monitor.set_clients(clients.clone()));
         let own_routes = OwnRoutes::new(shared.clone(), admission.clone());
         let router = router(shared.clone(), admission.clone());
         if let Some(pool) = &parts.app {
@@ -153,13 +153,11 @@ impl Server {
         let (name, address, commit, forms) = (fleet.name(), fleet.address(), COMMIT, rafted_value::Forms::NEWEST);
         tracing::info!(node = %name, %address, http = %http_address, threads, commit, forms, "the node is running");
         let mut tasks = certificates::maintain(args, identity, fleet.endpoint().clone());
-        shared.set_fleet(fleet.clone());
-        tasks.spawn(peers::serve(shared.clone(), fleet.clone()));
         let files = WatchedFiles {
             data_dir: args.data_dir.clone(),
             certificates: certificates::own_files(args).into_iter().collect(),
         };
-        tasks.spawn(sampling::run(shared.clone(), files));
+        shared.monitor.start(fleet, files, &mut tasks);
         let (own_tasks, mut own_start) = parts.own.spawn();
         let (serves, starting_node, app_types) = (serving.clone(), node.clone(), parts.app_types);
         let starting = tokio::spawn(async move {

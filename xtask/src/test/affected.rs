@@ -11,7 +11,7 @@ use crate::workspace;
 /// The crate that depends on all others.
 const TOP: &str = "dist-agent";
 /// The crates whose tests read pages outside their own folders.
-const READERS_OF_PAGES: [&str; 4] = [TOP, "dist-agent-api", "dist-agent-auth", "dist-agent-core"];
+const READERS_OF_PAGES: [&str; 5] = [TOP, "dist-agent-api", "dist-agent-auth", "dist-agent-core", "dist-agent-monitor"];
 
 struct Crate {
     name: String,
@@ -97,10 +97,14 @@ mod tests {
             "the core's tests use the node"
         );
         assert_eq!(names(&["raft-kv/tests/it/main.rs", "quota/examples/limits.rs"]), "quota raft-kv");
-        assert_eq!(names(&["docs/start.md", "quota/README.md"]), "dist-agent dist-agent-api dist-agent-auth dist-agent-core quota");
+        assert_eq!(
+            names(&["docs/start.md", "quota/README.md"]),
+            "dist-agent dist-agent-api dist-agent-auth dist-agent-core dist-agent-monitor quota"
+        );
         assert_eq!(
             names(&["dist-agent/core/src/rules.rs"]),
-            "dist-agent dist-agent-app dist-agent-auth dist-agent-backup dist-agent-core dist-agent-ctl dist-agent-json simulation"
+            "dist-agent dist-agent-app dist-agent-auth dist-agent-backup dist-agent-core dist-agent-ctl dist-agent-json \
+             dist-agent-monitor simulation"
         );
         assert!(names(&["dist-agent/clients/cases.json"]).contains("dist-agent-client"));
         assert!(names(&["batched-comm/tests/threads/mod.rs"]).contains("fleet-workers"));

@@ -184,7 +184,8 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
         ],
     ),
     ("quota", &["bucket.rs", "meter.rs", "calendar.rs", "ledger.rs", "error.rs", "reservation.rs"]),
-    ("dist-agent", &["node/modules/timer.rs", "node/http/readiness.rs", "node/measuring/history.rs"]),
+    ("dist-agent", &["node/modules/timer.rs", "node/http/readiness.rs"]),
+    ("dist-agent/monitor", &["measuring/history.rs"]),
     ("dist-agent/clients/rust", &["call.rs", "events.rs", "leader.rs"]),
     (
         "dist-agent/core",

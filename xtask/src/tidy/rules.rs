@@ -89,6 +89,7 @@ const HTTP_AND_JSON: &[&str] = &[
     "dist-agent/ctl/",
     "dist-agent/dev/",
     "dist-agent/json/",
+    "dist-agent/monitor/",
     "xtask/",
 ];
 

@@ -5,8 +5,9 @@
 use std::time::Duration;
 
 use dist_agent_api::bodies::{BackupStatus, EndBackupSchedule, LastBackup, RecordBackup, ScheduleBackups};
+use dist_agent_api::uptime;
 use dist_agent_api::{Location, routes};
-use dist_agent_dev::table::{for_terminal, uptime};
+use dist_agent_dev::table::for_terminal;
 
 use crate::{Answer, Client, CtlError};
 

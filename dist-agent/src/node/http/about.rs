@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dist_agent_json::{indexes, methods};
-use dist_agent_auth::{ApiClient};
-use dist_agent_api::Role;
 use axum::extract::{Request, State};
+use dist_agent_api::Role;
 use dist_agent_api::bodies::{ModuleList, ModuleRow, WhoAmI};
+use dist_agent_auth::ApiClient;
 use dist_agent_core::agents::nodes::modules_of;
 use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_json::{indexes, methods};
 use raft_fleet::info::{NodeInfo, NodeState};
 
 use super::Shared;

@@ -13,8 +13,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll};
 
-use dist_agent_auth::{ApiClient, Clients, UserRates};
-use dist_agent_api::Role;
 use axum::RequestExt as _;
 use axum::body::{Body, HttpBody};
 use axum::extract::{MatchedPath, RawPathParams, Request, State};
@@ -24,7 +22,9 @@ use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use dist_agent_api::Role;
 use dist_agent_api::{Code, RefusalReason, Route, routes};
+use dist_agent_auth::{ApiClient, Clients, UserRates};
 use dist_agent_core::caller::Caller;
 use dist_agent_core::node_support::http_caller::Authenticated;
 use dist_agent_core::node_support::http_error::ApiError;

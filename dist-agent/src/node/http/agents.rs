@@ -14,8 +14,6 @@ mod watching;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dist_agent_json::codec::{Codec, CodecError};
-use dist_agent_auth::Action;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -23,17 +21,19 @@ use dist_agent_api::Code;
 use dist_agent_api::bodies::{
     AgentDeleteQuery, AgentList, AgentListQuery, AgentRow, AllAgentsQuery, ForceQuery, QueryAnswer, Reply,
 };
+use dist_agent_auth::Action;
 use dist_agent_core::agents::delivery::dead_letters::DeadLetterSummary;
 use dist_agent_core::agents::{CommandDetails, Cost, QueryOptions};
 use dist_agent_core::caller::Caller;
 use dist_agent_core::error::AgentError;
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_json::codec::{Codec, CodecError};
+use dist_agent_monitor::serving::Serving;
 
 use super::Shared;
 use super::leader_hint::LeaderHint;
 use super::request::{AgentPath, ApiCaller, ApiPath, ApiQuery, MaxAge, Options, Page, cursor};
-use super::state::Serving;
 use crate::node::http::answer::Answer;
 
 pub(super) use self::batch::commands;

@@ -7,16 +7,13 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
 use dist_agent_api::Code;
-use dist_agent_api::bodies::{Balancing, Force, GroupList, MissingReplica, NodeList, Problem, Redundancy};
+use dist_agent_api::bodies::{Balancing, Force, GroupList, MissingReplica, NodeList, Redundancy};
 use dist_agent_core::id::check_name;
 use dist_agent_core::node_support::http_error::ApiError;
 use raft_fleet::Fleet;
 use raft_fleet::disaster_recovery::ReplicaProblem;
-use raft_fleet::info::NodeState;
 
 use super::Shared;
-use super::peers::{NodeQuery, ask_all};
-use super::problems::apps;
 use super::recovery::registered;
 use super::request::{ApiPath, ApiQuery, Options, Page, from_json};
 use crate::node::http::answer::Answer;
@@ -75,16 +72,7 @@ pub(super) async fn redundancy(State(shared): State<Shared>, options: Options) -
     let (count, rows) = (lacking.count(), rows.take(MAX_NAMED).map(row).collect::<Vec<_>>());
     let fewest = groups.iter().map(|group| group.places.len()).min();
     let (may_fail, weakest) = groups.iter().map(|group| (group.tolerated_failures(), &group.name)).min().unzip();
-    let (mut problems, mut silent) = (apps::missing(&serving), None);
-    if count == 0 && shared.app.is_some() {
-        let (answers, missing) =
-            ask_all::<Vec<Problem>>(&shared, serving.fleet(), options.timeout(), |_| NodeQuery::Problems).await;
-        problems.extend(answers.into_iter().flat_map(|reply| reply.answer));
-        let mut nodes = serving.fleet().nodes().into_iter();
-        silent = nodes.find(|node| node.state == NodeState::Active && missing.contains(&node.name));
-    }
-    let app_problem = problems.into_iter().find(apps::stops_rollout).map(|problem| problem.message);
-    let app_problem = app_problem.or(silent.map(|node| format!("{} has not reported the state of its app", node.name)));
+    let app_problem = shared.monitor.app_problem(&serving, count == 0, options.timeout()).await;
     let redundancy = Redundancy {
         safe: count == 0 && app_problem.is_none(),
         app_problem,

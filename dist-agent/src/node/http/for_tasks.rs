@@ -3,15 +3,15 @@
 
 use std::sync::Arc;
 
-use dist_agent_auth::{ApiClient};
-use dist_agent_api::Role;
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, header};
 use axum::response::{IntoResponse as _, Response};
 use dist_agent_api::Code;
+use dist_agent_api::Role;
 use dist_agent_app::protocol::MAX_LINE_BYTES;
 use dist_agent_app::task_api::{HttpRequest, TaskApi, TaskClient};
+use dist_agent_auth::ApiClient;
 use dist_agent_core::caller::TASK_PREFIX;
 use dist_agent_core::node_support::http_error::ApiError;
 use hyper::service::Service as _;

@@ -7,13 +7,13 @@ use std::time::Duration;
 use dist_agent_core::error::AgentError;
 use dist_agent_core::node_support::quota_limits::read_all;
 use dist_agent_ctl::table;
+use dist_agent_monitor::serving::Serving;
 use raft_kv::KvError;
 use raft_kv::limits::MAX_SHARDS;
 use serde_json::{Value, json};
 
 use super::dashboard::escape;
 use super::quotas;
-use super::state::Serving;
 
 /// How often the page reloads itself.
 const REFRESH_SECONDS: u32 = 2;

@@ -4,12 +4,12 @@
 
 use std::time::Duration;
 
-use dist_agent_json::objects;
 use axum::body::Body;
 use axum::extract::State;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{Apply, GroupOutcome, Hopeless, Leaderless, Member, PlannedGroup, Recovered, Recovery};
 use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_json::objects;
 use raft_fleet::Fleet;
 use raft_fleet::disaster_recovery::{AbsenceReason, LeaderlessGroup, RecoverError, RecoveryOutcome, RecoveryPlan};
 
@@ -87,7 +87,7 @@ pub(super) async fn apply(
 /// even if the node does not serve yet.
 pub(super) fn registered(shared: &Shared) -> Result<Fleet, ApiError> {
     let message = "this node is not registered in its cluster yet; retry, or ask another node";
-    let fleet = shared.fleet().filter(|fleet| fleet.is_ready());
+    let fleet = shared.monitor.fleet().filter(|fleet| fleet.is_ready());
     fleet.cloned().ok_or_else(|| ApiError::new(Code::NotReady, message))
 }
 

@@ -5,9 +5,6 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use dist_agent_json::codec::Integers;
-use dist_agent_json::objects;
-use dist_agent_auth::{Action, User, from_hex};
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{FromRequestParts, Path, Query};
 use axum::http::request::Parts;
@@ -17,18 +14,20 @@ use dist_agent_api::bodies::{MAX_BODY_BYTES, MAX_PAGE, PageQuery};
 use dist_agent_api::headers::{HIGHEST_MAX_AGE, Header};
 use dist_agent_api::time::read_time;
 use dist_agent_api::{Code, Role};
+use dist_agent_auth::{Action, User, from_hex};
 use dist_agent_core::caller::Caller;
 use dist_agent_core::config::DEFAULT_TIMEOUT;
 use dist_agent_core::error::IdempotencyKey;
 use dist_agent_core::id::{AgentId, IdError};
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::node_support::rate;
+use dist_agent_json::codec::Integers;
+use dist_agent_json::objects;
 use futures_util::StreamExt as _;
 use quota::Rate;
 use raft_kv::limits::{MAX_KEPT_FOR, MIN_KEPT_FOR, REPLIES_KEPT_FOR};
 use rafted_value::LogTime;
 use serde::de::{Deserialize, DeserializeOwned, Deserializer};
-
 
 /// The maximum number of bytes that are drained (read and discarded) from the body of a request. A body is drained if
 /// it is too large, or if the request is refused. Draining the body lets the client finish sending, so that it can read

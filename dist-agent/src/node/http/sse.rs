@@ -5,14 +5,18 @@ use std::task::Poll;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
+use dist_agent_api::headers::Header;
 use futures_util::{Stream, StreamExt as _, stream};
 
 /// How often an idle stream sends a keep-alive comment.
 pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(15);
+
+/// The header in which a reconnecting reader sends the id of its last event.
+pub(super) const LAST_EVENT_ID: HeaderName = HeaderName::from_static(Header::LastEventId.name());
 
 /// The header that prevents nginx and other proxies from buffering the answer.
 const UNBUFFERED: (&str, &str) = ("x-accel-buffering", "no");

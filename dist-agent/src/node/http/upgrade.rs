@@ -2,25 +2,22 @@
 //! also let an operator hold or release the upgrade. A *hold* keeps a rollback possible. A *release* makes the upgrade
 //! final.
 
-use std::time::Duration;
-
 use axum::body::Body;
 use axum::extract::State;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{Conversion, Convert, Convertible, Hold, Upgrade, UpgradedNode};
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::message::AGENTS_KEYSPACE;
+use dist_agent_monitor::serving::Serving;
+use dist_agent_monitor::upgrade_problems;
 use raft_fleet::info::{NodeUpgrade, UpgradeInfo};
 use rafted_value::{LogTime, deadline_in};
 use tokio::time::Instant;
 
 use super::Shared;
 use super::request::{Options, from_json};
-use super::state::Serving;
 use crate::node::http::answer::Answer;
 
-/// A hold that lasts this long is reported as a problem, because the operator may have forgotten it.
-const LONG_HOLD: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// Normally, only the leader runs an agent's handlers, but during some upgrades every replica runs them.
 /// `modules_on_replicas` in the response lists the affected modules (agent types). A module stays in the list for this
 /// long after it was last affected.
@@ -89,7 +86,7 @@ fn describe(serving: &Serving, is_stale: bool) -> Upgrade {
         nodes,
         keeping_log: upgrade.keeping_log.clone(),
         modules_on_replicas: serving.agents.registry().local.on_replicas.modules_since(recent),
-        problems: problems(&upgrade, Duration::from_millis(fleet.store().clock().wall().as_millis())),
+        problems: upgrade_problems(&upgrade, fleet.store().clock().wall()),
         stale: is_stale,
     }
 }
@@ -111,61 +108,5 @@ fn of_node(upgrade: &UpgradeInfo, node: &NodeUpgrade, own: &str) -> UpgradedNode
         answers: node.answers,
         can_go_back: reason.is_none(),
         reason,
-    }
-}
-
-/// Problems that an operator should solve.
-pub(super) fn problems(upgrade: &UpgradeInfo, now: Duration) -> Vec<String> {
-    let held = upgrade.held_since.map(|since| now.saturating_sub(Duration::from_millis(since.as_millis())));
-    let kept = (upgrade.kept_log_bytes, upgrade.max_kept_log_bytes);
-    let all = [long_hold(held), long_log(kept, upgrade.keeping_log.len()), past_log(&upgrade.past_log)];
-    all.into_iter().flatten().collect()
-}
-
-fn long_hold(held: Option<Duration>) -> Option<String> {
-    let days = held.filter(|&held| held >= LONG_HOLD)?.as_secs() / (24 * 3_600);
-    Some(format!("the upgrade has been held for {days} days: roll it back, or run `ctl upgrade hold --end`"))
-}
-
-/// Returns a warning if the log that is kept for a rollback has reached half of `--max-kept-log`.
-///
-/// A rollback restarts the older program, which may be unable to read a Raft group's new snapshots. Such a group takes
-/// no snapshots while a rollback is possible. Instead, it keeps its whole log for the older program to replay, so the
-/// log keeps growing.
-fn long_log((bytes, most): (u64, u64), groups: usize) -> Option<String> {
-    (groups > 0 && bytes >= most / 2).then(|| {
-        format!(
-            "the log of this node has grown to {} MiB: {groups} groups take no snapshots, because an older program \
-             could not read them. Beyond {} MiB (--max-kept-log), the node takes these snapshots anyway, and can no \
-             longer be rolled back: roll back before that, or release the upgrade to make it final",
-            bytes >> 20,
-            most >> 20
-        )
-    })
-}
-
-fn past_log(groups: &[String]) -> Option<String> {
-    let first = groups.first()?;
-    let count = groups.len();
-    Some(format!(
-        "this node can no longer be rolled back: the log grew too large to keep for {count} groups, such as {first}"
-    ))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_long_hold_or_a_rollback_at_risk_is_a_problem() {
-        let days = |days: u64| Some(Duration::from_secs(days * 24 * 3_600));
-        assert_eq!((long_hold(None), long_hold(days(6))), (None, None));
-        assert!(long_hold(days(8)).is_some_and(|problem| problem.contains("for 8 days")));
-        const GIB: u64 = 1 << 30;
-        assert_eq!((long_log((9 * GIB, 10 * GIB), 0), long_log((4 * GIB, 10 * GIB), 2)), (None, None));
-        let problem = long_log((5 * GIB, 10 * GIB), 2).unwrap();
-        assert!(problem.contains("5120 MiB") && problem.contains("10240 MiB (--max-kept-log)"), "{problem}");
-        assert_eq!(past_log(&[]), None);
-        assert!(past_log(&["kv.2.0".to_owned()]).is_some_and(|problem| problem.ends_with("1 groups, such as kv.2.0")));
     }
 }

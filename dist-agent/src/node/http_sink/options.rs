@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use dist_agent_auth::toml_file::wrong_toml;
 use dist_agent_auth::followed_file;
+use dist_agent_auth::toml_file::wrong_toml;
 use dist_agent_core::node_support::text_file::{self, FileError};
 use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderName, HeaderValue, USER_AGENT};
 use hyper::{HeaderMap, StatusCode};

@@ -8,9 +8,9 @@ mod timers {
 
     use dist_agent_core::agent::module::BuiltIn;
 
+    use crate::{Agent, Context, List, LogTime};
     #[foreign]
     use dist_agent_json::flat::FlatJson;
-    use crate::{Agent, Context, List, LogTime};
 
     const MAX_NOTE_BYTES: usize = 64 << 10;
     const MIN_PERIOD_MS: u64 = 1_000;

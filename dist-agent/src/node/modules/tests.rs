@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use dist_agent_json::codec::{Codecs, HttpAgent, Integers};
-use dist_agent_json::flat::FlatJson;
 use dist_agent_core::agent::module::Inputs;
 use dist_agent_core::state_machine::registry::Registry;
 use dist_agent_core::stored::message::AgentCell;
 use dist_agent_core::stored::outcome::StateChange;
 use dist_agent_core::stored::state::StoredState;
 use dist_agent_core::stored::timers::{Moment, Schedule};
+use dist_agent_json::codec::{Codecs, HttpAgent, Integers};
+use dist_agent_json::flat::FlatJson;
 use rafted_value::LogTime;
 use serde_json::{Value, json};
 

@@ -7,8 +7,6 @@
 //! Never change how this code handles notes without a sink. During an upgrade, replicas with earlier releases of
 //! dist-agent run the same commands, and must get the same results.
 
-use dist_agent_json::Json;
-use dist_agent_json::methods::{command, described, query};
 use dist_agent_core::agent::effects::Effect;
 use dist_agent_core::agent::methods::description::Description;
 use dist_agent_core::agent::module::BuiltIn;
@@ -17,6 +15,8 @@ use dist_agent_core::generated::schemars::{self, JsonSchema};
 use dist_agent_core::id::{AgentId, check_name};
 use dist_agent_core::stored::effects::outbox::{FORMER_MAX_EFFECTS, MAX_EFFECT_BYTES};
 use dist_agent_core::stored::timers::{Moment, OnTick};
+use dist_agent_json::Json;
+use dist_agent_json::methods::{command, described, query};
 use rafted_value::LogTime;
 use serde::de::{Deserialize, Deserializer, Error as _};
 

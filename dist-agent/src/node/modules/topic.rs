@@ -1,14 +1,13 @@
 //! The module (agent type) `topic`. A topic passes each published value to its listeners.
 
-use dist_agent_json::Json;
-use dist_agent_json::methods::{command, described, query};
 use dist_agent_core::agent::listeners::Tells;
 use dist_agent_core::agent::methods::description::Description;
 use dist_agent_core::agent::{Agent, Outcome};
 use dist_agent_core::generated::schemars::{self, JsonSchema};
 use dist_agent_core::id::AgentId;
 use dist_agent_core::stored::timers::OnTick;
-
+use dist_agent_json::Json;
+use dist_agent_json::methods::{command, described, query};
 
 /// A topic is removed if it gets no command for this many ticks. With ticks of one second, this is one day.
 const IDLE_TOPIC_TICKS: u64 = 86_400;

@@ -9,10 +9,10 @@ use std::any::TypeId;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use dist_agent_auth::toml_file::wrong_toml;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory as _, FromArgMatches as _, Id};
+use dist_agent_auth::toml_file::wrong_toml;
 use dist_agent_core::node_support::text_file::{self, FileError, line_of};
 use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 
-use dist_agent_json::codec::Codecs;
-use dist_agent_auth::follow;
 use axum::Router;
 use axum::http::StatusCode;
 use axum::middleware::from_fn_with_state;
 use axum::routing::get;
 use batched_comm::Identity;
+use dist_agent_auth::follow;
+use dist_agent_json::codec::Codecs;
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 use raft_fleet::Fleet;

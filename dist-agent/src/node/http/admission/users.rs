@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use dist_agent_auth::{Clients, User};
 use axum::RequestExt as _;
 use axum::body::Body;
 use axum::extract::{RawPathParams, Request};
@@ -14,6 +13,7 @@ use axum::response::Response;
 use dist_agent_api::Route;
 use dist_agent_api::bodies::MAX_BODY_BYTES;
 use dist_agent_api::headers::Header;
+use dist_agent_auth::{Clients, User};
 use dist_agent_core::caller::Caller;
 use dist_agent_core::node_support::http_error::ApiError;
 use futures_util::StreamExt as _;

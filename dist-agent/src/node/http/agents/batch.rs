@@ -13,8 +13,6 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use dist_agent_json::objects;
-use dist_agent_auth::Action;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::HeaderMap;
@@ -22,11 +20,13 @@ use dist_agent_api::Code;
 use dist_agent_api::bodies::{
     CommandItem, CommandResult, Commands, ErrorBody, MAX_BATCH_COMMANDS, RawJson, Reply, Results,
 };
+use dist_agent_auth::Action;
 use dist_agent_core::agents::{Agents, Cost};
 use dist_agent_core::caller::Caller;
 use dist_agent_core::error::IdempotencyKey;
 use dist_agent_core::id::{AgentId, check_name};
 use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_json::objects;
 use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
 use raft_kv::Kv;
 use serde_json::value::RawValue;

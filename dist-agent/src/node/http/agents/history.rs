@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use dist_agent_json::changes::{ChangeWriter, cause_name};
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -22,6 +21,7 @@ use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::duration::{OFF, history_duration};
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::history::{Cause, Rewound};
+use dist_agent_json::changes::{ChangeWriter, cause_name};
 use raft_kv::run_blocking;
 use rafted_value::LogTime;
 

@@ -1,6 +1,5 @@
 //! The routes that search indexes, show how far they are built, and check them.
 
-use dist_agent_json::searches::{Searched, grouped, read, write_page};
 use axum::body::Body;
 use axum::extract::State;
 use dist_agent_api::Code;
@@ -11,6 +10,7 @@ use dist_agent_core::agents::finding::FoundRow;
 use dist_agent_core::agents::indexing::{IndexFailure, IndexProgress};
 use dist_agent_core::error::AgentError;
 use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_json::searches::{Searched, grouped, read, write_page};
 use raft_kv::run_blocking;
 
 use super::{codec, reason_for};

@@ -1,6 +1,5 @@
 //! The routes that show one agent and its collections as they are stored.
 
-use dist_agent_json::codec::not_shown;
 use axum::extract::State;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -12,6 +11,7 @@ use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::message::{AGENTS_KEYSPACE, RowsQuery};
 use dist_agent_core::stored::state::StoredState;
+use dist_agent_json::codec::not_shown;
 use raft_kv::time_of_version;
 
 use super::{Shared, codec};

@@ -5,27 +5,27 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use dist_agent_json::codec::ShowMessage;
-use dist_agent_auth::Action;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
 use bytes::Bytes;
 use dist_agent_api::bodies::ListenQuery;
+use dist_agent_auth::Action;
 use dist_agent_core::agents::listening::EncodedListener;
 use dist_agent_core::agents::listening::feed_copy::CopiedMessage;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::listeners::feed::Position;
+use dist_agent_json::codec::ShowMessage;
+use dist_agent_monitor::serving::Serving;
+use dist_agent_monitor::stream_limit::{StreamKind, StreamPermit};
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::watch;
 
 use super::codec;
 use crate::node::http::Shared;
-use crate::node::http::events::LAST_EVENT_ID;
 use crate::node::http::request::{AgentPath, ApiPath, ApiQuery, Options};
+use crate::node::http::sse::LAST_EVENT_ID;
 use crate::node::http::sse::{KEEP_ALIVE, respond_encoded};
-use crate::node::http::state::Serving;
-use crate::node::http::stream_limit::{StreamKind, StreamPermit};
 
 /// If a listener is behind, several events are combined into one write. Events are added until the write reaches this
 /// size.
@@ -64,7 +64,7 @@ pub(in crate::node::http) async fn listen(
     let after = [last_event, asked.after].into_iter().flatten().find(|after| !after.trim().is_empty());
     let after = after.map(|after| after.parse::<Position>()).transpose();
     let after = after.map_err(|error| ApiError::invalid(error.to_string()))?;
-    let permit = shared.streams.enter(StreamKind::Listener)?;
+    let permit = shared.monitor.streams.enter(StreamKind::Listener)?;
     let listener = serving.agents.listen_encoded(&id, after, options.timeout()).await?;
     let ready =
         format!("retry: {}\nevent: ready\nid: {}\ndata: {{}}\n\n", RECONNECT_AFTER.as_millis(), listener.position());

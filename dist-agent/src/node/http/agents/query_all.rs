@@ -1,7 +1,5 @@
 //! The route that sends one query to all agents of a module (agent type) in a quota (tenant).
 
-use dist_agent_json::codec::{Codec, Returned};
-use dist_agent_json::searches::answer_as_json;
 use axum::body::Body;
 use axum::extract::State;
 use dist_agent_api::Code;
@@ -10,6 +8,8 @@ use dist_agent_core::agents::{AnswerPage, AnswerRow, PageRequest};
 use dist_agent_core::caller::Caller;
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_json::codec::{Codec, Returned};
+use dist_agent_json::searches::answer_as_json;
 use raft_kv::{run_blocking, yielding};
 
 use super::codec;

@@ -6,25 +6,25 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use dist_agent_json::codec::Codec;
-use dist_agent_auth::{Action, User};
 use axum::extract::{Extension, State};
 use axum::http::HeaderMap;
 use axum::response::{Response, sse};
 use dist_agent_api::bodies::{AgentEvent, WatchQuery};
+use dist_agent_auth::{Action, User};
 use dist_agent_core::agents::{AgentUpdate, AgentWatch};
 use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_json::codec::Codec;
+use dist_agent_monitor::serving::Serving;
+use dist_agent_monitor::stream_limit::{StreamKind, StreamPermit};
 use futures_util::stream;
 use raft_kv::fingerprint;
 use tokio::sync::watch;
 
 use super::{codec, malformed};
 use crate::node::http::Shared;
-use crate::node::http::events::LAST_EVENT_ID;
 use crate::node::http::request::{AgentPath, ApiCaller, ApiPath, ApiQuery, integers};
+use crate::node::http::sse::LAST_EVENT_ID;
 use crate::node::http::sse::respond;
-use crate::node::http::state::Serving;
-use crate::node::http::stream_limit::{StreamKind, StreamPermit};
 
 /// The pause before a retry when the agent could not be reached.
 const RETRY: Duration = Duration::from_secs(1);
@@ -60,7 +60,7 @@ pub(in crate::node::http) async fn watch(
     let integers = integers(&headers)?;
     let query = asked.query.map(|query| codec.query(query.as_bytes(), integers)).transpose();
     let query = query.map_err(|error| malformed("query", &id, &error))?;
-    let permit = shared.streams.enter(StreamKind::Watch)?;
+    let permit = shared.monitor.streams.enter(StreamKind::Watch)?;
     let codec = query.is_some().then_some(codec);
     let mut watch = serving.agents.watch_bytes(&id, query)?.on_behalf_of(caller);
     // Read the first update before the stream begins, so that an error can still be reported as an HTTP status.

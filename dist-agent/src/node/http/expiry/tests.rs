@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use dist_agent_json::codec::Codecs;
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
@@ -13,6 +12,8 @@ use dist_agent_core::agents::Agents;
 use dist_agent_core::agents::keys::KeysError;
 use dist_agent_core::blob::Blob;
 use dist_agent_core::node_support::backup::Block;
+use dist_agent_json::codec::Codecs;
+use dist_agent_monitor::serving::Serving;
 use futures_util::future::join_all;
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
@@ -22,7 +23,6 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::*;
-use crate::node::http::state::Serving;
 use crate::node::http::{Admission, SharedState, router};
 
 const TIMEOUT: Duration = Duration::from_secs(30);

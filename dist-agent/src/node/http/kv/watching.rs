@@ -7,13 +7,13 @@ use axum::response::{Response, sse::Event};
 use dist_agent_api::bodies::KeyEvent;
 use dist_agent_api::headers::to_etag;
 use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_monitor::stream_limit::StreamKind;
 use futures_util::{StreamExt as _, stream};
 use raft_kv::request::KeyChange;
 use serde_json::json;
 
 use crate::node::http::Shared;
 use crate::node::http::sse::respond;
-use crate::node::http::stream_limit::StreamKind;
 
 /// Answers with the stream. It ends if the node stops, or after an error. The client then reconnects, perhaps to
 /// another node. If the error persists, the client gets it as the status of the new request.
@@ -24,7 +24,7 @@ pub(super) async fn watch(
     timeout: Duration,
 ) -> Result<Response, ApiError> {
     let keys = shared.serving()?.agents.keys(keyspace)?.with_timeout(timeout);
-    let permit = shared.streams.enter(StreamKind::Watch)?;
+    let permit = shared.monitor.streams.enter(StreamKind::Watch)?;
     let deadline = rafted_value::deadline_in(timeout / 2);
     let mut watch = keys.watch_prefix(prefix).await?;
     // The first event comes when all keys have been read. Until then, an error can be reported as an HTTP status. But
