@@ -7,40 +7,38 @@
 //!          \--no usable answer in time--> ask the next server, too
 //! ```
 //!
-//! `dns/message.rs` writes and reads the messages, and `dns/system.rs` finds the name servers. This module looks up
+//! `hickory_net` exchanges and validates the messages, and `dns/system.rs` finds the name servers. This module looks up
 //! only services and their hosts. A host name that is given directly as a seed goes to the system's resolver instead,
 //! because that resolver also knows names that are not in DNS.
 //!
-//! This module exists because a full resolver crate would add about forty dependencies. Such a crate would also lack
-//! three features: rotating among the servers, querying a link-local server, and falling back to localhost if the
-//! system's settings list no server.
+//! `hickory-resolver` cannot choose the servers for us. It drops partial answers, stops at the first server that
+//! refuses a query, and cannot address a link-local server.
 
-use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpStream, UdpSocket};
-use tokio::time::{Instant, timeout, timeout_at};
+use hickory_net::NetError;
+use hickory_net::proto::op::{DnsRequest, DnsRequestOptions, Message, Query, ResponseCode};
+use hickory_net::proto::rr::{Name, RData, Record, RecordType};
+use hickory_net::runtime::TokioRuntimeProvider;
+use hickory_net::tcp::TcpClientStream;
+use hickory_net::udp::UdpClientStream;
+use hickory_net::xfer::{DnsHandle as _, DnsRequestSender as _, FirstAnswer as _};
+use tokio::time::timeout;
 
-use self::message::{DnsAnswer, Question, Unusable};
 use self::system::Resolution;
 use super::{DiscoveryError, FoundSeeds};
 
-mod message;
 mod system;
 
 /// How long to wait for a server's answer before the query is also sent to the next server.
 const HEAD_START: Duration = Duration::from_millis(1_200);
 /// The maximum number of servers that are asked. The system's own resolver has the same limit.
 const MAX_SERVERS: usize = 3;
-/// The size of the receive buffer for UDP. Each query tells the server the maximum size of the answer. The buffer is
-/// larger than that maximum, because some servers ignore it.
-const MAX_UDP_BYTES: usize = 4_096;
 /// Addresses are looked up for at most this many hosts of each service.
 const MAX_HOSTS: usize = 64;
 
@@ -97,45 +95,52 @@ impl Dns {
     }
 }
 
+/// A server's answer. If it is incomplete, the text says why.
+type Answer = (Message, Option<String>);
+
 /// Returns the addresses of the service with this fully qualified name.
 async fn hosts_of(resolution: &Resolution, name: &str) -> Result<FoundSeeds, DnsError> {
-    let answer = ask(resolution, name, Question::Service).await?;
-    let mut services = answer.services;
+    let whole = Name::from_ascii(format!("{name}.")).map_err(|error| DnsError::Name(error.to_string()))?;
+    let (answer, incomplete) = ask(resolution, &Query::query(whole, RecordType::SRV)).await?;
+    let mut services = Vec::from_iter(answer.answers.into_iter().filter_map(|record| match record.data {
+        // The root as a host declares that the service is not available.
+        RData::SRV(service) if !service.target.is_root() => Some(service),
+        _ => None,
+    }));
     services.sort_by_key(|service| (service.priority, std::cmp::Reverse(service.weight)));
-    services.retain(|service| !service.host.is_empty());
     services.truncate(MAX_HOSTS);
     if services.is_empty() {
         return Err(DnsError::NotFound);
     }
-    let known = &answer.others;
-    let found = join_all(services.iter().map(|service| async {
-        let included = known.iter().filter(|(host, _)| *host == service.host);
-        let included: Vec<IpAddr> = included.map(|(_, address)| *address).collect();
-        if included.is_empty() { addresses(resolution, &service.host).await } else { included }
-    }))
-    .await;
-    let with_port = found.iter().zip(&services);
-    let all: Vec<SocketAddr> = with_port
-        .flat_map(|(addresses, service)| addresses.iter().map(|address| SocketAddr::new(*address, service.port)))
-        .collect();
-    if all.is_empty() {
-        return Err(DnsError::NoAddresses(services.into_iter().map(|service| service.host).collect()));
+    let lookups = join_all(services.iter().map(|service| addresses(resolution, &service.target, &answer.additionals)));
+    let mut seeds = Vec::new();
+    for (addresses, service) in lookups.await.into_iter().zip(&services) {
+        seeds.extend(addresses.into_iter().map(|address| SocketAddr::new(address, service.port)));
     }
-    let incomplete =
+    if seeds.is_empty() {
+        let hosts = services.iter().map(|service| service.target.to_ascii().trim_end_matches('.').to_owned());
+        return Err(DnsError::NoAddresses(hosts.collect()));
+    }
+    let problem =
         |reason| DiscoveryError::Other(format!("the service {name} has more nodes than were found: {reason}"));
-    Ok(FoundSeeds { seeds: all, problems: answer.incomplete.map(incomplete).into_iter().collect() })
+    Ok(FoundSeeds { seeds, problems: incomplete.map(problem).into_iter().collect() })
 }
 
-/// Returns the IPv4 and IPv6 addresses of a host. If no server answers, this returns no addresses instead of an error,
-/// because the other hosts of the service may still have addresses.
-async fn addresses(resolution: &Resolution, host: &str) -> Vec<IpAddr> {
-    let (v4, v6) = tokio::join!(ask(resolution, host, Question::V4), ask(resolution, host, Question::V6));
-    [v4, v6].into_iter().flatten().flat_map(|answer| answer.addresses).collect()
+/// Returns the IPv4 and IPv6 addresses of a host, from `known` if they are there. If no server answers, this returns no
+/// addresses instead of an error, because the other hosts of the service may still have addresses.
+async fn addresses(resolution: &Resolution, host: &Name, known: &[Record]) -> Vec<IpAddr> {
+    let known = Vec::from_iter(known.iter().filter(|one| one.name == *host).filter_map(|one| one.data.ip_addr()));
+    if !known.is_empty() {
+        return known;
+    }
+    let [v4, v6] = [RecordType::A, RecordType::AAAA].map(|kind| Query::query(host.clone(), kind));
+    let (v4, v6) = tokio::join!(ask(resolution, &v4), ask(resolution, &v6));
+    [v4, v6].into_iter().flatten().flat_map(|(answer, _)| answer.answers).filter_map(|one| one.data.ip_addr()).collect()
 }
 
 /// Queries the servers one after another, and returns the first answer. A query to the next server does not cancel the
 /// earlier queries, because a slow server may be the only one that works.
-async fn ask(resolution: &Resolution, name: &str, question: Question) -> Result<DnsAnswer, DnsError> {
+async fn ask(resolution: &Resolution, query: &Query) -> Result<Answer, DnsError> {
     let mut servers = resolution.servers.clone();
     servers.truncate(MAX_SERVERS);
     if resolution.rotates && !servers.is_empty() {
@@ -147,84 +152,73 @@ async fn ask(resolution: &Resolution, name: &str, question: Question) -> Result<
     loop {
         let answer = match waiting.next() {
             Some(server) => {
-                asked.push(async move { (*server, ask_one(*server, name, question, resolution.timeout).await) });
-                match timeout(HEAD_START, asked.next()).await {
-                    Ok(answer) => answer,
-                    Err(_) => continue,
-                }
+                asked.push(async move { (*server, ask_one(*server, query, resolution.timeout).await) });
+                let Ok(answer) = timeout(HEAD_START, asked.next()).await else { continue };
+                answer
             }
             None => asked.next().await,
         };
-        match answer {
+        let failure = match answer {
             Some((_, Ok(answer))) => return Ok(answer),
-            Some((_, Err(Unusable::NotFound))) => return Err(DnsError::NotFound),
-            Some((_, Err(Unusable::Name(reason)))) => return Err(DnsError::Name(reason)),
-            Some((server, Err(other))) => {
-                let failure = format!("{server}: {other}");
-                if !failures.contains(&failure) {
-                    failures.push(failure);
-                }
-            }
+            Some((server, Err(reason))) => format!("{server}: {reason}"),
             None => return Err(DnsError::NoAnswer(failures.join("; "))),
+        };
+        if !failures.contains(&failure) {
+            failures.push(failure);
         }
     }
 }
 
-async fn ask_one(
-    server: SocketAddr,
-    name: &str,
-    question: Question,
-    server_timeout: Duration,
-) -> Result<DnsAnswer, Unusable> {
-    let deadline = Instant::now() + server_timeout;
-    let timed_out = |_| Unusable::Io(format!("no answer within {server_timeout:?}"));
-    let mut answer = timeout_at(deadline, over_udp(server, name, question, true)).await.map_err(timed_out)?;
-    if matches!(&answer, Err(Unusable::Refused(code)) if code == "FormatError" || code == "NotImplemented") {
-        answer = timeout_at(deadline, over_udp(server, name, question, false)).await.map_err(timed_out)?;
+async fn ask_one(server: SocketAddr, query: &Query, limit: Duration) -> Result<Answer, String> {
+    let mut answer = over_udp(server, request(query, true), limit).await;
+    if matches!(&answer, Ok(old) if matches!(old.response_code, ResponseCode::FormErr | ResponseCode::NotImp)) {
+        answer = over_udp(server, request(query, false), limit).await;
     }
-    let Err(Unusable::Truncated(part)) = answer else { return answer };
-    let is_enough = !part.services.is_empty() || !part.addresses.is_empty();
-    let deadline = if is_enough { deadline.min(Instant::now() + HEAD_START) } else { deadline };
-    match timeout_at(deadline, over_tcp(server, name, question)).await.map_err(timed_out).and_then(|answer| answer) {
-        Err(Unusable::NotFound) => Err(Unusable::NotFound),
-        Err(error) => {
-            let error = Unusable::NeedsTcp(error.to_string());
-            if is_enough {
-                Ok(DnsAnswer { incomplete: Some(format!("{server}: {error}")), ..part })
-            } else {
-                Err(error)
-            }
+    let part = match answer {
+        Ok(part) if part.truncation => part,
+        Ok(whole) => return usable(whole),
+        // The library also ignores an answer that is truncated in the middle of a record.
+        Err(NetError::Timeout) => {
+            return over_tcp(server, query, HEAD_START).await.map_err(|_| format!("no answer within {limit:?}"));
         }
-        whole => whole,
-    }
+        Err(error) => return Err(error.to_string()),
+    };
+    let is_enough = part.answers.iter().any(|record| record.record_type() == query.query_type());
+    over_tcp(server, query, if is_enough { HEAD_START } else { limit }).await.or_else(|error| {
+        let advice = "allow TCP to this port, too";
+        let reason = format!("the answer does not fit into UDP, and the query over TCP failed: {error}; {advice}");
+        if is_enough { Ok((part, Some(format!("{server}: {reason}")))) } else { Err(reason) }
+    })
 }
 
-async fn over_udp(server: SocketAddr, name: &str, question: Question, extended: bool) -> Result<DnsAnswer, Unusable> {
-    let id = rand::random();
-    let local: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind(SocketAddr::new(local, 0)).await?;
-    socket.connect(server).await?;
-    socket.send(&message::query(id, name, question, extended)?).await?;
-    let mut bytes = vec![0; MAX_UDP_BYTES];
-    loop {
-        let length = socket.recv(&mut bytes).await?;
-        match message::read(&bytes[..length], id, name, question) {
-            // The message is a late answer to another query, or a forgery. The right answer may still come.
-            Err(Unusable::Foreign) => {}
-            answer => return answer,
-        }
-    }
+/// With EDNS, an answer over UDP may have 1,232 bytes instead of 512. Some old servers refuse such queries.
+fn request(query: &Query, uses_edns: bool) -> DnsRequest {
+    let mut options = DnsRequestOptions::default();
+    options.use_edns = uses_edns;
+    DnsRequest::from_query(query.clone(), options)
 }
 
-async fn over_tcp(server: SocketAddr, name: &str, question: Question) -> Result<DnsAnswer, Unusable> {
-    let id = rand::random();
-    let query = message::query(id, name, question, false)?;
-    let mut stream = TcpStream::connect(server).await?;
-    let length = u16::try_from(query.len()).map_err(io::Error::other)?;
-    stream.write_all(&[&length.to_be_bytes()[..], &query].concat()).await?;
-    let mut bytes = vec![0; usize::from(stream.read_u16().await?)];
-    stream.read_exact(&mut bytes).await?;
-    message::read(&bytes, id, name, question)
+async fn over_udp(server: SocketAddr, request: DnsRequest, limit: Duration) -> Result<Message, NetError> {
+    let client = UdpClientStream::builder(server, TokioRuntimeProvider::new()).with_timeout(Some(limit));
+    // Send the query once, because `ask` repeats it.
+    let mut client = client.with_max_retries(1).with_os_port_selection(true).build();
+    Ok(client.send_message(request).first_answer().await?.into_message())
+}
+
+async fn over_tcp(server: SocketAddr, query: &Query, limit: Duration) -> Result<Answer, String> {
+    // The connection's task ends when the last clone of this is dropped.
+    let tasks = TokioRuntimeProvider::new();
+    let client = TcpClientStream::exchange(server, None, limit, None, tasks.clone()).await;
+    let answer = client.map_err(|error| error.to_string())?.send(request(query, false));
+    usable(answer.first_answer().await.map_err(|error| error.to_string())?.into_message())
+}
+
+/// Accepts an answer unless it reports a failure. The answer for an unknown name has no records.
+fn usable(answer: Message) -> Result<Answer, String> {
+    match answer.response_code {
+        ResponseCode::NoError | ResponseCode::NXDomain => Ok((answer, None)),
+        code => Err(format!("the server returned the error {code}")),
+    }
 }
 
 #[cfg(test)]

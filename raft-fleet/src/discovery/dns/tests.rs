@@ -2,15 +2,20 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use simple_dns::rdata::{A, RData, SRV};
+use simple_dns::rdata::{A, AAAA, CNAME, RData, SRV};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, RCODE, ResourceRecord, TYPE};
-use tokio::net::TcpListener;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
 
 use super::*;
 
 fn at(port: u16) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], port))
+}
+
+fn service_query() -> Query {
+    Query::query("_db._udp.corp.".parse().unwrap(), RecordType::SRV)
 }
 
 /// A name server for one DNS zone. The server runs until it is dropped.
@@ -28,6 +33,8 @@ enum Behaviour {
     Truncates,
     /// Sends only the first record over UDP, and refuses TCP.
     TruncatesWithoutTcp,
+    /// Truncates every answer over UDP in the middle of a record, and answers in full over TCP.
+    CutsRecords,
     /// Rejects EDNS queries.
     RejectsEdns,
     /// Reports an error.
@@ -99,6 +106,17 @@ fn reply(query: &[u8], behaviour: Behaviour) -> Vec<u8> {
         (_, "_db._udp.corp", QTYPE::TYPE(TYPE::SRV)) => {
             packet.answers = vec![srv(2, 7101, "n1.corp"), srv(1, 7102, "n2.corp"), srv(3, 7103, "gone.corp")];
         }
+        (_, "_known._udp.corp", _) => {
+            let address = RData::AAAA(AAAA { address: 1 });
+            packet.answers = vec![srv(0, 7101, "N3.corp"), srv(1, 7102, "alias.corp")];
+            packet.additional_records =
+                vec![ResourceRecord::new(Name::new("n3.corp").unwrap(), CLASS::IN, 10, address)];
+        }
+        (_, "alias.corp", QTYPE::TYPE(TYPE::A)) => {
+            let (target, address) = (Name::new("n2.corp").unwrap(), RData::A(A { address: 0x7f00_0001 }));
+            let alias = record(RData::CNAME(CNAME(target.clone())));
+            packet.answers = vec![alias, ResourceRecord::new(target, CLASS::IN, 10, address)];
+        }
         (_, "_none._udp.corp", QTYPE::TYPE(TYPE::SRV)) => packet.answers = vec![srv(0, 0, ".")],
         (_, "_lost._udp.corp", QTYPE::TYPE(TYPE::SRV)) => packet.answers = vec![srv(0, 1, "gone.corp")],
         (_, "n1.corp" | "n2.corp", QTYPE::TYPE(TYPE::A)) => {
@@ -107,7 +125,13 @@ fn reply(query: &[u8], behaviour: Behaviour) -> Vec<u8> {
         (_, "n1.corp" | "n2.corp", _) => {}
         _ => *packet.rcode_mut() = RCODE::NameError,
     }
-    packet.build_bytes_vec_compressed().unwrap()
+    let mut bytes = packet.build_bytes_vec_compressed().unwrap();
+    if behaviour == Behaviour::CutsRecords {
+        bytes.truncate(bytes.len() - 3);
+        // This is the flag for a truncated answer.
+        bytes[2] |= 0x02;
+    }
+    bytes
 }
 
 fn both() -> FoundSeeds {
@@ -122,6 +146,21 @@ async fn a_service_is_found_by_priority_and_hosts_without_an_address_are_left_ou
     assert_eq!(dns.service("_none._udp.corp").await, Err(DnsError::NotFound), "the record says: no such service");
     assert_eq!(dns.service("_other._udp.corp").await, Err(DnsError::NotFound));
     assert_eq!(dns.service("_lost._udp.corp").await, Err(DnsError::NoAddresses(vec!["gone.corp".into()])));
+}
+
+#[tokio::test]
+async fn addresses_come_from_the_answer_itself_or_through_an_alias() {
+    let server = Server::start(Behaviour::Answers).await;
+    let dns = Dns::at(vec![server.address]);
+    assert_eq!(dns.service("_known._udp.corp").await.unwrap().seeds, ["[::1]:7101".parse().unwrap(), at(7102)]);
+    assert!(matches!(dns.service(&"a".repeat(64)).await, Err(DnsError::Name(_))));
+}
+
+#[tokio::test]
+async fn an_answer_that_is_cut_within_a_record_is_retried_over_tcp() {
+    let server = Server::start(Behaviour::CutsRecords).await;
+    let resolution = Resolution { timeout: Duration::from_millis(50), ..Resolution::at(vec![server.address]) };
+    assert_eq!(ask(&resolution, &service_query()).await.unwrap().0.answers.len(), 3);
 }
 
 #[tokio::test]
@@ -155,12 +194,12 @@ async fn a_server_that_fails_or_is_silent_is_followed_by_the_next() {
     let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let mut servers = vec![silent.local_addr().unwrap(), broken.address];
     let impatient = Resolution { timeout: Duration::from_millis(50), ..Resolution::at(servers.clone()) };
-    let alone = ask(&impatient, "_db._udp.corp", Question::Service).await.unwrap_err().to_string();
-    assert!(alone.contains("no answer within") && alone.contains("ServerFailure"), "{alone}");
+    let alone = ask(&impatient, &service_query()).await.unwrap_err().to_string();
+    assert!(alone.contains("no answer within") && alone.contains("Server Failure"), "{alone}");
     assert_eq!(alone.matches("no answer within").count(), 1, "each server is named once: {alone}");
     servers.push(good.address);
-    let answer = ask(&Resolution::at(servers), "_db._udp.corp", Question::Service).await.unwrap();
-    assert_eq!(answer.services.len(), 3);
+    let answer = ask(&Resolution::at(servers), &service_query()).await.unwrap();
+    assert_eq!(answer.0.answers.len(), 3);
     assert_eq!(Dns::at(Vec::new()).service("_db._udp.corp").await, Err(DnsError::NoServers));
 }
 
@@ -176,8 +215,9 @@ async fn a_slow_answer_is_accepted_while_another_server_is_asked() {
         slow.send_to(&reply(&bytes[..length], Behaviour::Answers), from).await.unwrap();
     };
     let resolution = Resolution::at(servers);
-    let (answer, ()) = tokio::join!(ask(&resolution, "_db._udp.corp", Question::Service), answering);
-    assert_eq!(answer.unwrap().services.len(), 3);
+    let query = service_query();
+    let (answer, ()) = tokio::join!(ask(&resolution, &query), answering);
+    assert_eq!(answer.unwrap().0.answers.len(), 3);
 }
 
 #[tokio::test]
