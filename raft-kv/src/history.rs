@@ -7,7 +7,7 @@
 pub(crate) mod rules;
 pub(crate) mod layout;
 
-use rafted_value::{LogTime, Table};
+use rafted_value::{Context, LogTime, Table, encode_to_vec};
 
 use self::layout::{GARBAGE_PART, part_of, prefix, row_key, split_first_part, version_of};
 use crate::index::TermChange;
@@ -15,6 +15,9 @@ use crate::index::TermChange;
 /// A key's version is at least `log time in ms << VERSIONS_PER_MILLISECOND_BITS`. For centuries, the result stays below
 /// 2^53, so a JSON number can represent it exactly.
 pub(crate) const VERSIONS_PER_MILLISECOND_BITS: u32 = 10;
+
+/// A page of a history ends once it has this size.
+const PAGE_BYTES: usize = 256 << 10;
 
 /// Returns the lowest version whose time is later than `time`.
 pub fn first_version_after(time: LogTime) -> u64 {
@@ -35,6 +38,38 @@ pub struct HistoryEntry {
     pub weight: u32,
 }
 
+/// One change in the result of [`Keyspace::history`](crate::Keyspace::history).
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PastChange {
+    /// The version that the change has given the key. A removal has a version, too.
+    pub version: u64,
+    /// The approximate log time of the change.
+    pub time: LogTime,
+    /// The result of [`History::entry`](crate::History::entry).
+    pub entry: Vec<u8>,
+}
+
+/// The versions and contents of some entries; `None` if the key has no history.
+pub(crate) type Page = Option<Vec<(u64, Vec<u8>)>>;
+
+/// Returns an encoded [`Page`]. `after` is the version after which it begins, in big-endian bytes.
+pub(crate) fn read_page(context: &Context<'_>, names: (&str, &str), since: Option<LogTime>, after: &[u8]) -> Vec<u8> {
+    let (start, mut bytes) = (after.first_chunk().copied().map_or(0, u64::from_be_bytes).saturating_add(1), 0);
+    let page: Page = context.table().zip(since).map(|(table, since)| {
+        let (reader, mut page) = (HistoryReader::open(table, names, since), Vec::new());
+        for (version, entry) in reader.entries(start, u64::MAX) {
+            bytes += size_of::<(u64, Vec<u8>)>() + entry.bytes.len();
+            page.push((version, entry.bytes));
+            if bytes >= PAGE_BYTES {
+                break;
+            }
+        }
+        page
+    });
+    encode_to_vec(&page).unwrap_or_default()
+}
+
 /// Connects one change of a value with the key's history and indexes.
 #[derive(Debug, Default)]
 pub struct Recorder {
@@ -42,10 +77,10 @@ pub struct Recorder {
     pub earliest: Option<LogTime>,
     /// An output: the entry for this change.
     pub entry: Option<HistoryEntry>,
-    /// An output: whether the key's history and its remembered replies must be deleted (`shard/erasing.rs`). From
+    /// An output: whether the key's history and its remembered replies must be deleted. From
     /// forms 6 on, the history of a key that keeps a value begins again with this change.
     pub erases: bool,
-    /// An output: the change has undone the key's requests after this time, so they may run again (`shard/erasing.rs`).
+    /// An output: the change has undone the key's requests after this time, so they may run again.
     /// Only commands with forms 7 may set it.
     pub undoes_after: Option<LogTime>,
     /// An output: the terms of the next value. It is read only if a value is stored.
@@ -57,13 +92,13 @@ pub struct Recorder {
 
 /// Reads the entries of one key. Each entry has the version of its change as its id.
 #[derive(Debug)]
-pub struct History<'a> {
+pub struct HistoryReader<'a> {
     table: &'a Table,
     prefix: Vec<u8>,
     first: u64,
 }
 
-impl<'a> History<'a> {
+impl<'a> HistoryReader<'a> {
     /// Opens the history of a key. Older entries than `earliest` are hidden, because some may be deleted.
     pub fn open(table: &'a Table, (group, key): (&str, &str), earliest: LogTime) -> Self {
         Self { table, prefix: prefix(group, key), first: first_version_after(earliest) }

@@ -1,4 +1,4 @@
-//! An *index* finds the keys of one account and group (`Extension::history_group`) by something other than their names.
+//! An *index* finds the keys of one account and group (`KeyedValue::group`) by something other than their names.
 //!
 //! The value's type computes the *terms* under which a key is found, and reports them with each change. The shard
 //! stores them in the same commit (`shard/indexing.rs`). A key's *edition* lists the indexes for which its terms were

@@ -2,7 +2,7 @@
 //! one.
 
 mod default_size;
-mod extension;
+mod features;
 mod older;
 mod result;
 mod versions;
@@ -15,7 +15,8 @@ use rafted_value::{Context, LogTime, Wire};
 use crate::rows::Rows;
 
 pub(crate) use self::default_size::is_default_size;
-pub use self::extension::{Extension, Label, RemoteQueries, RequestRules, Spent};
+pub use self::features::{Expiry, FurtherRows, History, Label, Recording, RemoteQueries, RequestRules, RowRole};
+pub(crate) use self::features::{find_conflict, further_rows, recording};
 pub use self::older::{OlderForm, OlderForms};
 pub(crate) use self::result::{KeyOutcome, KeyResult, NextBytes};
 pub use self::versions::KeyedVersions;
@@ -184,14 +185,27 @@ pub trait KeyedValue: Wire + Clone {
         false
     }
 
-    /// Whether idle values may move to the disk. Such a value keeps its format until it is written again, so
-    /// [`KeyedValue::older`] must support every version for ever. `Shard::value` and `Shard::iter` skip such values.
-    #[doc(hidden)]
+    /// Whether idle values may move to the disk, on nodes with the feature `disk`. Such a value keeps its format until
+    /// it is written again, so your program must read every version for ever. Implement [`KeyedValue::size`], too. The
+    /// replicas of such a type do not compare their values.
     const PARKS: bool = false;
 
-    /// Further functions, which only the crates that are released together with this one may set.
+    /// Lets values expire.
+    const EXPIRY: Option<&'static dyn Expiry<Self>> = None;
+    /// Describes each change of a value, for the history of its key.
+    const HISTORY: Option<&'static dyn History<Self>> = None;
+    /// Lets commands write histories and indexes. A node refuses the type if it has [`KeyedValue::RUNS_ON_LEADER`].
+    const RECORDING: Option<&'static dyn Recording<Self>> = None;
+    /// Lists further fields of the type [`Rows`]. A node refuses the type if it has [`KeyedValue::RUNS_ON_LEADER`].
+    const FURTHER_ROWS: Option<&'static dyn FurtherRows<Self>> = None;
+    /// Answers queries that may wait for long.
+    const REMOTE_QUERIES: &'static dyn RemoteQueries<Self> = &features::Plain;
+    /// Changes how commands are admitted and remembered.
+    const REQUESTS: &'static dyn RequestRules<Self> = &features::Plain;
+
+    /// Whether the type is released together with this crate. Tests pin its formats, so nodes do not compare them.
     #[doc(hidden)]
-    const EXTENSION: Extension<Self> = Extension::NONE;
+    const IS_BUILT_IN: bool = false;
 
     /// Whether the leader passes each command to [`KeyedValue::decide`] before it appends the command to the log.
     const DECIDES: bool = false;
@@ -261,9 +275,9 @@ pub trait KeyedValue: Wire + Clone {
     }
 
     /// Returns the log time at which [`KeyedValue::timeout`] should run, if any. The result must depend on the value
-    /// alone.
+    /// alone. If the timeout only removes the value, set [`KeyedValue::EXPIRY`] instead.
     fn deadline(&self) -> Option<LogTime> {
-        None
+        Self::EXPIRY?.deadline(self)
     }
 
     /// Handles a timeout. It runs within about a second after log time has reached the value's deadline. The new value
@@ -275,13 +289,37 @@ pub trait KeyedValue: Wire + Clone {
     /// [`KeyedValue::RUNS_ON_LEADER`] is `false`: then 1,000 of them block all later timeouts of their shard.
     fn timeout(context: &Context<'_>, current: &Self, key: &str) -> Outcome<Self, ()> {
         let _ = (context, current, key);
-        Outcome::keep(())
+        if Self::EXPIRY.is_some() { Outcome::remove(()) } else { Outcome::keep(()) }
     }
 
     /// Whether the shard's leader has background work to do for this value. Crates built on raft-kv find such keys with
     /// `LedShard::with_work`. The result must depend on the value alone.
     fn has_work(&self) -> bool {
         false
+    }
+
+    /// Whether the value must stay in memory despite [`KeyedValue::PARKS`], so that the leader finds its work.
+    fn stays_in_memory(&self) -> bool {
+        self.has_work()
+    }
+
+    /// Whether a value that should [stay in memory](KeyedValue::stays_in_memory) may move to the disk anyway. The
+    /// shard then lists its key on the disk.
+    fn parks_with_work(&self) -> bool {
+        false
+    }
+
+    /// Returns how the key is counted within its account. The result must depend on the value alone, and the function
+    /// must not panic.
+    fn label(&self) -> Label {
+        Label::default()
+    }
+
+    /// Returns the key's *group*: the name under which its history and its indexes are switched on. A key without a
+    /// group has neither. By default, all keys of a type with a [`KeyedValue::HISTORY`] are in the group `""`. The
+    /// result must depend on the key alone, and must never change for a key that has a history.
+    fn group(_key: &str) -> Option<&str> {
+        Self::HISTORY.and(Some(""))
     }
 
     /// Returns the key's *account*, if it has one. An account is a label, such as a tenant's name, under which
@@ -316,18 +354,15 @@ pub struct Deciding<'a, V> {
     /// needs. Another replica is then asked to lead the shard.
     pub hands_over: &'a Cell<bool>,
     /// Whether the key has a history.
-    #[doc(hidden)]
     pub has_history: bool,
     /// How long the shard will remember the command, if the command has an id.
-    #[doc(hidden)]
     pub remembered_for: Option<Duration>,
     /// The value in the leader's replica. Unlike a prediction, it has the changes of neutral commands. For a command,
     /// it may be missing while the leader predicts a value that has neither rows nor work.
-    #[doc(hidden)]
     pub applied: Option<&'a V>,
-    /// Totals that `decide` can use to limit the time of a round. The commands of a round share theirs, and so do the
-    /// timeouts of a tick. Only a round's first slow call resets the totals of its commands.
-    #[doc(hidden)]
+    /// Totals that `decide` can use to limit the time of a *round*, which is one batch of commands. Its commands share
+    /// their totals, and so do the timeouts of a tick. Only a round's first slow call resets the totals of its
+    /// commands.
     pub spent: Option<&'a Spent>,
     /// The version of the value in `basis`, if its commands run on the leader.
     pub(crate) version: Option<u64>,
@@ -351,6 +386,22 @@ impl<'a, V> Deciding<'a, V> {
             spent: None,
             version: None,
         }
+    }
+}
+
+/// The time that the calls of [`KeyedValue::decide`] have taken in one round, by the speed that was expected of them.
+#[derive(Debug, Default)]
+pub struct Spent {
+    /// The total of the calls that should be quick.
+    pub quick: Cell<Duration>,
+    /// The total of the other calls.
+    pub slow: Cell<Duration>,
+}
+
+impl Spent {
+    /// Begins both totals with this time.
+    pub fn new(time: Duration) -> Self {
+        Self { quick: Cell::new(time), slow: Cell::new(time) }
     }
 }
 

@@ -31,7 +31,13 @@ mod test_switches;
 
 pub use crate::error::KvError;
 pub use crate::hash::{KeyHash, fingerprint};
-pub use crate::keyed_value::{Basis, Decided, Deciding, KeyedValue, Next, OlderForm, OlderForms, Outcome};
+pub use crate::history::rules::{ALL_GROUPS, HistoryRule};
+pub use crate::history::{HistoryEntry, HistoryReader, PastChange, Recorder, first_version_after, time_of_version};
+pub use crate::index::{Term, TermChange, Terms};
+pub use crate::keyed_value::{
+    Basis, Decided, Deciding, KeyedValue, Label, Next, OlderForm, OlderForms, Outcome, Spent,
+};
+pub use crate::keyed_value::{Expiry, FurtherRows, History, Recording, RemoteQueries, RequestRules, RowRole};
 pub use crate::kv::backup::error::BackupError;
 pub use crate::kv::client::Client;
 pub use crate::kv::keyspace::{Keyspace, PrefixWatchError};
@@ -72,10 +78,8 @@ pub use crate::{
     blocking::{BeingRead, run_blocking, yielding},
     error::is_request_name,
     hash::HashRange,
-    history::rules::{ALL_GROUPS, HistoryRule},
-    history::{History, HistoryEntry, Recorder, first_version_after, time_of_version},
-    index::{IndexGroup, KeyTerms, Term, TermChange, Terms},
-    keyed_value::{Extension, KeyedVersions, Label, RemoteQueries, RequestRules, Spent},
+    index::{IndexGroup, KeyTerms},
+    keyed_value::KeyedVersions,
     keyspaces::drafts::final_name,
     kv::KnownShards,
     kv::checkpoint::{CHECKPOINT_KEPT_FOR, CHECKPOINT_RENEWAL_INTERVAL, Checkpoint},

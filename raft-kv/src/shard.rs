@@ -211,7 +211,7 @@ impl<K: KeyedValue> Value for Shard<K> {
 
     fn described_types() -> Option<DescribedTypes> {
         let parts = K::VERSIONS.map(|versions| versions.parts);
-        (!K::EXTENSION.is_built_in).then(|| DescribedTypes::of(K::VERSION, parts).with_moving_content())
+        (!K::IS_BUILT_IN).then(|| DescribedTypes::of(K::VERSION, parts).with_moving_content())
     }
 
     fn caller_parts() -> Option<CallerParts<Self>> {

@@ -6,7 +6,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use raft_kv::{Extension, KeyedValue, OlderForms, Outcome};
+use raft_kv::{Expiry, KeyedValue, OlderForms, Outcome, RequestRules};
 use rafted_value::{Context, LogTime};
 
 use crate::forms::{BLOB, HIDES_EXPIRED_SINCE};
@@ -51,17 +51,9 @@ impl KeyedValue for Blob {
     /// Version 2 adds the expiry. Version 3 has the same layout, but its commands treat an expired key as missing.
     const VERSION: u32 = BLOB.newest();
     const PARKS: bool = true;
-    const EXTENSION: Extension<Self> = Extension {
-        is_built_in: true,
-        query_time: |context| context.query_time(),
-        expires_since: Some(HIDES_EXPIRED_SINCE),
-        hides_deleted_keys: true,
-        requests: raft_kv::RequestRules {
-            refusal_of_kind: |_| None,
-            is_numbered: crate::error::IdempotencyKey::is_numbered,
-        },
-        ..Extension::NONE
-    };
+    const IS_BUILT_IN: bool = true;
+    const EXPIRY: Option<&'static dyn Expiry<Self>> = Some(&Features);
+    const REQUESTS: &'static dyn RequestRules<Self> = &Features;
     type Command = BlobCommand;
     type Reply = bool;
     type Query = ();
@@ -102,13 +94,27 @@ impl KeyedValue for Blob {
     fn size(&self) -> u64 {
         self.bytes.len() as u64
     }
+}
 
-    fn deadline(&self) -> Option<LogTime> {
-        (self.expires_at != NEVER).then(|| LogTime::from_millis(self.expires_at))
+struct Features;
+
+impl Expiry<Blob> for Features {
+    fn deadline(&self, value: &Blob) -> Option<LogTime> {
+        (value.expires_at != NEVER).then(|| LogTime::from_millis(value.expires_at))
     }
 
-    fn timeout(_: &Context<'_>, _: &Self, _: &str) -> Outcome<Self, ()> {
-        Outcome::remove(())
+    fn first_version(&self) -> u32 {
+        HIDES_EXPIRED_SINCE
+    }
+}
+
+impl RequestRules<Blob> for Features {
+    fn is_numbered(&self, client: &str) -> bool {
+        crate::error::IdempotencyKey::is_numbered(client)
+    }
+
+    fn hides_deleted_keys(&self) -> bool {
+        true
     }
 }
 

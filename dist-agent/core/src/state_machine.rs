@@ -62,7 +62,8 @@ pub mod size_warning;
 use std::time::Duration;
 
 use raft_kv::{
-    Decided, Deciding, Extension, HistoryEntry, KeyedValue, Label, Next, OlderForms, Outcome, Recorder, Rows,
+    Decided, Deciding, FurtherRows, HistoryEntry, KeyedValue, Label, Next, OlderForms, Outcome, Recorder, Recording,
+    RemoteQueries, RequestRules, RowRole, Rows,
 };
 use rafted_value::{Context, LogTime, PendingPermit};
 
@@ -95,39 +96,11 @@ use crate::stored::timers::{Schedule, tick_begins};
 impl KeyedValue for AgentCell {
     const NAME: &'static str = TYPE_NAME;
     const VERSION: u32 = CELL.newest();
-    const EXTENSION: Extension<Self> = Extension {
-        is_built_in: true,
-        finishes_work: |command| command.finishes_work(),
-        is_failure: Self::is_failure,
-        requests: raft_kv::RequestRules {
-            refusal_of_kind: AgentReply::of_refusal_kind,
-            is_numbered: IdempotencyKey::is_numbered,
-        },
-        query_time: Self::query_time,
-        query_at: Self::query_at,
-        remote_queries: Some(raft_kv::RemoteQueries {
-            permit: Self::query_permit,
-            page: page_queries::answer,
-            row: Self::query_in_page,
-        }),
-        scan_clock: Self::scan_clock,
-        side_rows: Self::side_rows,
-        side_rows_mut: Self::side_rows_mut,
-        draft_rows: Self::draft_rows,
-        draft_rows_mut: Self::draft_rows_mut,
-        extra_rows: Self::backlog_rows,
-        extra_rows_mut: Self::backlog_rows_mut,
-        history_group: Self::history_group,
-        recorded_command: Self::recorded_command,
-        recorded_timeout: Self::recorded_timeout,
-        removal_entry: Self::removal_entry,
-        read_history: Self::read_history,
-        stays_in_memory: Self::stays_in_memory,
-        parks_with_work: Self::waits_only_for_sinks,
-        label: Self::label,
-        on_unindexed: indexing::wake_backfill,
-        ..Extension::NONE
-    };
+    const IS_BUILT_IN: bool = true;
+    const RECORDING: Option<&'static dyn Recording<Self>> = Some(&Features);
+    const FURTHER_ROWS: Option<&'static dyn FurtherRows<Self>> = Some(&Features);
+    const REMOTE_QUERIES: &'static dyn RemoteQueries<Self> = &Features;
+    const REQUESTS: &'static dyn RequestRules<Self> = &Features;
     type Command = AgentCommand;
     type Reply = AgentReply;
     type Query = AgentQuery;
@@ -183,11 +156,11 @@ impl KeyedValue for AgentCell {
         key: &str,
         command: AgentCommand,
     ) -> Outcome<Self, AgentReply> {
-        Self::recorded_command(context, current, key, command, &mut Recorder::default())
+        Features.command(context, current, key, command, &mut Recorder::default())
     }
 
     fn query_in(&self, context: &Context<'_>, key: &str, query: AgentQuery) -> AgentAnswer {
-        self.query_at(context, Self::query_time(context), key, query)
+        Features.answer(self, context, Self::query_time(context), key, query)
     }
 
     fn size(&self) -> u64 {
@@ -219,34 +192,211 @@ impl KeyedValue for AgentCell {
     }
 
     fn timeout(context: &Context<'_>, current: &Self, key: &str) -> Outcome<Self, ()> {
-        Self::recorded_timeout(context, current, key, &mut Recorder::default())
+        Features.timeout(context, current, key, &mut Recorder::default())
+    }
+
+    fn group(key: &str) -> Option<&str> {
+        Self::history_group(key)
+    }
+
+    /// An idle agent does not grow, so the report of its size can wait for its next command.
+    fn stays_in_memory(&self) -> bool {
+        self.outbox.iter().any(|outbox| outbox.has_effects_to_send() || outbox.kept_letters().next().is_some())
+    }
+
+    /// Effects that wait only for sinks need no memory.
+    fn parks_with_work(&self) -> bool {
+        self.outbox.as_ref().is_some_and(|outbox| outbox.waiting.iter().all(|effect| effect.kind.sink().is_some()))
+    }
+
+    fn label(&self) -> Label {
+        Label::new(self.activation.incarnation, self.activation.reservation, self.takes_slot())
     }
 }
 
-/// The functions of [`KeyedValue::EXTENSION`].
-impl AgentCell {
-    fn is_failure(reply: &AgentReply) -> bool {
+/// The features of raft-kv that agents use.
+struct Features;
+
+impl RequestRules<AgentCell> for Features {
+    fn finishes_work(&self, command: &AgentCommand) -> bool {
+        command.finishes_work()
+    }
+
+    fn is_failure(&self, reply: &AgentReply) -> bool {
         !matches!(reply, AgentReply::Ran { .. })
     }
 
-    pub(crate) fn query_time(context: &Context<'_>) -> LogTime {
-        let logged = context.log_time();
-        local(context).map_or(logged, |local| local.query_time(logged))
+    fn refusal_of_kind(&self, kind: u8) -> Option<AgentReply> {
+        AgentReply::of_refusal_kind(kind)
     }
 
-    fn query_permit(context: &Context<'_>, (quota, module): (&str, &str), query: &AgentQuery) -> Option<PendingPermit> {
+    fn is_numbered(&self, client: &str) -> bool {
+        IdempotencyKey::is_numbered(client)
+    }
+}
+
+impl FurtherRows<AgentCell> for Features {
+    fn list<'a>(&self, cell: &'a AgentCell) -> Vec<(RowRole, &'a Rows)> {
+        let feed = cell.feed().map(|feed| (RowRole::Side, &feed.rows));
+        let draft = cell.rewinding().and_then(|rewinding| Some((RowRole::Draft, rewinding.draft.as_ref()?)));
+        feed.into_iter()
+            .chain(draft)
+            .chain(cell.backlog_rows().into_iter().map(|rows| (RowRole::Extra, rows)))
+            .collect()
+    }
+
+    fn visit_mut(&self, cell: &mut AgentCell, visit: &mut dyn FnMut(RowRole, &mut Rows)) {
+        if let Some(feed) = cell.feed_mut() {
+            visit(RowRole::Side, &mut feed.rows);
+        }
+        if let Some(draft) = cell.rewinding_mut().and_then(|rewinding| rewinding.draft.as_mut()) {
+            visit(RowRole::Draft, draft);
+        }
+        cell.backlog_rows_mut().into_iter().for_each(|rows| visit(RowRole::Extra, rows));
+    }
+}
+
+impl RemoteQueries<AgentCell> for Features {
+    fn permit(
+        &self,
+        context: &Context<'_>,
+        (quota, module): (&str, &str),
+        query: &AgentQuery,
+    ) -> Option<PendingPermit> {
         let is_scan = matches!(query, AgentQuery::Select(select) if select.is_for_page || select.asked.is_some());
         let for_scan = || local(context).filter(|_| is_scan).map(|local| local.scans.enter());
         runner_gate(context, || module, query).map(|gate| gate.enter_query(quota, module)).or_else(for_scan)
     }
 
-    fn query_at(&self, context: &Context<'_>, now: LogTime, key: &str, query: AgentQuery) -> AgentAnswer {
-        self.query_for(context, (now, &mut Asker::Single), key, query)
+    fn time(&self, context: &Context<'_>) -> LogTime {
+        AgentCell::query_time(context)
     }
 
-    fn query_in_page(&self, context: &Context<'_>, now: LogTime, key: &str, query: AgentQuery) -> (AgentAnswer, bool) {
+    fn answer(
+        &self,
+        cell: &AgentCell,
+        context: &Context<'_>,
+        now: LogTime,
+        key: &str,
+        query: AgentQuery,
+    ) -> AgentAnswer {
+        cell.query_for(context, (now, &mut Asker::Single), key, query)
+    }
+
+    fn answer_in_page(
+        &self,
+        cell: &AgentCell,
+        context: &Context<'_>,
+        now: LogTime,
+        key: &str,
+        query: AgentQuery,
+    ) -> (AgentAnswer, bool) {
         let mut asker = Asker::Search;
-        (self.query_for(context, (now, &mut asker), key, query), asker == Asker::StoppedSearch)
+        (cell.query_for(context, (now, &mut asker), key, query), asker == Asker::StoppedSearch)
+    }
+
+    fn answer_page(
+        &self,
+        context: &Context<'_>,
+        now: LogTime,
+        module: &str,
+        query: AgentQuery,
+        cells: &mut dyn Iterator<Item = (String, AgentCell)>,
+    ) -> Vec<(String, AgentAnswer)> {
+        page_queries::answer(context, now, module, query, cells)
+    }
+
+    fn clock(&self, context: &Context<'_>) -> Duration {
+        local(context).map(LocalState::monotonic_time).unwrap_or_default()
+    }
+}
+
+impl Recording<AgentCell> for Features {
+    fn command(
+        &self,
+        context: &Context<'_>,
+        current: Option<&AgentCell>,
+        key: &str,
+        command: AgentCommand,
+        recorder: &mut Recorder,
+    ) -> Outcome<AgentCell, AgentReply> {
+        let mut command = Command::from(command);
+        let source = StateSource::of(&mut command);
+        let reason = recorder.earliest.and_then(|_| command.reason());
+        let is_final = !matches!(&command, Command::Call(call) if call.command.origin.is_none());
+        let mut outcome = match current.filter(|cell| cell.rewinding().is_some()) {
+            None => run(context, current, key, command, recorder),
+            Some(cell) => run_during_rewind(context, cell, key, command, recorder),
+        };
+        recorder.refusal = outcome.reply.refusal_kind().filter(|_| Rules::of(context).marks_refusals);
+        // A key that forgets refusals forgets failures, too. So its command can run once the code is corrected.
+        outcome.ran &= is_final || recorder.refusal.is_none();
+        let reply = match &outcome.reply {
+            AgentReply::Ran { reply, .. } | AgentReply::Declined(reply) => Some(&reply[..]),
+            _ => None,
+        };
+        finish(context, (key, current), &mut outcome.next, reason.map(|reason| (reason, reply)), recorder);
+        recorder.terms = source.term_change(current, &outcome.next, Some(&outcome.reply));
+        outcome
+    }
+
+    fn timeout(
+        &self,
+        context: &Context<'_>,
+        current: &AgentCell,
+        key: &str,
+        recorder: &mut Recorder,
+    ) -> Outcome<AgentCell, ()> {
+        if let Some(running) = current.rewinding() {
+            let Outcome { next, reply, .. } =
+                rewinding::step(context, (key, Some(current)), (running.request, current.refires_timers()), recorder);
+            recorder.terms = StateSource::Rewind.term_change(Some(current), &next, Some(&reply));
+            return Outcome { next, ..Outcome::keep(()) };
+        }
+        let moment = current.moment(context);
+        let mut outcome = match current.schedule {
+            _ if current.held_until().is_some() => restoring::release(context, Some(current), (false, None), ()),
+            Schedule::Deactivate { due, .. } if due <= moment.tick() && current.state.is_none() => {
+                settling::expire(context, key, current)
+            }
+            Schedule::Deactivate { due, .. } if due <= moment.tick() => {
+                current.end_agent(context, Outgoing::of(current), ())
+            }
+            Schedule::Timeout { due } if due <= moment.tick() => due_timeout::run(context, current, key, moment),
+            _ => Outcome::keep(()),
+        };
+        let cause = if matches!(current.schedule, Schedule::Timeout { .. }) { Cause::Timer } else { Cause::Expiry };
+        let reason = recorder.earliest.filter(|_| current.held_until().is_none()).map(|_| (cause.into(), None));
+        finish(context, (key, Some(current)), &mut outcome.next, reason, recorder);
+        let source = if current.held_until().is_some() { StateSource::Kept } else { StateSource::Other };
+        recorder.terms = source.term_change(Some(current), &outcome.next, None);
+        outcome
+    }
+
+    fn removal_entry(&self, context: &Context<'_>, cell: &AgentCell, key: &str) -> Option<HistoryEntry> {
+        recording::entry(context, key, (Some(cell), &Next::Remove), (Cause::End.into(), None))
+    }
+
+    fn read(
+        &self,
+        context: &Context<'_>,
+        (now, earliest): (LogTime, Option<LogTime>),
+        current: Option<&AgentCell>,
+        key: &str,
+        query: &[u8],
+    ) -> Vec<u8> {
+        reading::answer(context, now, (key, current), earliest, query).unwrap_or_default()
+    }
+
+    fn on_unindexed(&self, context: &Context<'_>) {
+        indexing::wake_backfill(context);
+    }
+}
+
+impl AgentCell {
+    pub(crate) fn query_time(context: &Context<'_>) -> LogTime {
+        let logged = context.log_time();
+        local(context).map_or(logged, |local| local.query_time(logged))
     }
 
     fn query_for(
@@ -324,115 +474,8 @@ impl AgentCell {
         user_queries::answer(context, (now, asker), (key, self), (&query, &caller))
     }
 
-    fn scan_clock(context: &Context<'_>) -> std::time::Duration {
-        local(context).map(LocalState::monotonic_time).unwrap_or_default()
-    }
-
-    fn side_rows(&self) -> Option<&Rows> {
-        Some(&self.feed()?.rows)
-    }
-
-    fn side_rows_mut(&mut self) -> Option<&mut Rows> {
-        Some(&mut self.feed_mut()?.rows)
-    }
-
-    fn draft_rows(&self) -> Option<&Rows> {
-        self.rewinding()?.draft.as_ref()
-    }
-
-    fn draft_rows_mut(&mut self) -> Option<&mut Rows> {
-        self.rewinding_mut()?.draft.as_mut()
-    }
-
     pub(crate) fn history_group(key: &str) -> Option<&str> {
         key.split('/').nth(1)
-    }
-
-    fn recorded_command(
-        context: &Context<'_>,
-        current: Option<&Self>,
-        key: &str,
-        command: AgentCommand,
-        recorder: &mut Recorder,
-    ) -> Outcome<Self, AgentReply> {
-        let mut command = Command::from(command);
-        let source = StateSource::of(&mut command);
-        let reason = recorder.earliest.and_then(|_| command.reason());
-        let is_final = !matches!(&command, Command::Call(call) if call.command.origin.is_none());
-        let mut outcome = match current.filter(|cell| cell.rewinding().is_some()) {
-            None => run(context, current, key, command, recorder),
-            Some(cell) => run_during_rewind(context, cell, key, command, recorder),
-        };
-        recorder.refusal = outcome.reply.refusal_kind().filter(|_| Rules::of(context).marks_refusals);
-        // A key that forgets refusals forgets failures, too. So its command can run once the code is corrected.
-        outcome.ran &= is_final || recorder.refusal.is_none();
-        let reply = match &outcome.reply {
-            AgentReply::Ran { reply, .. } | AgentReply::Declined(reply) => Some(&reply[..]),
-            _ => None,
-        };
-        finish(context, (key, current), &mut outcome.next, reason.map(|reason| (reason, reply)), recorder);
-        recorder.terms = source.term_change(current, &outcome.next, Some(&outcome.reply));
-        outcome
-    }
-
-    fn recorded_timeout(
-        context: &Context<'_>,
-        current: &Self,
-        key: &str,
-        recorder: &mut Recorder,
-    ) -> Outcome<Self, ()> {
-        if let Some(running) = current.rewinding() {
-            let Outcome { next, reply, .. } =
-                rewinding::step(context, (key, Some(current)), (running.request, current.refires_timers()), recorder);
-            recorder.terms = StateSource::Rewind.term_change(Some(current), &next, Some(&reply));
-            return Outcome { next, ..Outcome::keep(()) };
-        }
-        let moment = current.moment(context);
-        let mut outcome = match current.schedule {
-            _ if current.held_until().is_some() => restoring::release(context, Some(current), (false, None), ()),
-            Schedule::Deactivate { due, .. } if due <= moment.tick() && current.state.is_none() => {
-                settling::expire(context, key, current)
-            }
-            Schedule::Deactivate { due, .. } if due <= moment.tick() => {
-                current.end_agent(context, Outgoing::of(current), ())
-            }
-            Schedule::Timeout { due } if due <= moment.tick() => due_timeout::run(context, current, key, moment),
-            _ => Outcome::keep(()),
-        };
-        let cause = if matches!(current.schedule, Schedule::Timeout { .. }) { Cause::Timer } else { Cause::Expiry };
-        let reason = recorder.earliest.filter(|_| current.held_until().is_none()).map(|_| (cause.into(), None));
-        finish(context, (key, Some(current)), &mut outcome.next, reason, recorder);
-        let source = if current.held_until().is_some() { StateSource::Kept } else { StateSource::Other };
-        recorder.terms = source.term_change(Some(current), &outcome.next, None);
-        outcome
-    }
-
-    fn removal_entry(&self, context: &Context<'_>, key: &str) -> Option<HistoryEntry> {
-        recording::entry(context, key, (Some(self), &Next::Remove), (Cause::End.into(), None))
-    }
-
-    fn read_history(
-        context: &Context<'_>,
-        now: LogTime,
-        current: Option<&Self>,
-        key: &str,
-        earliest: Option<LogTime>,
-        query: &[u8],
-    ) -> Vec<u8> {
-        reading::answer(context, now, (key, current), earliest, query).unwrap_or_default()
-    }
-
-    /// An idle agent does not grow, so the report of its size can wait for its next command.
-    fn stays_in_memory(&self) -> bool {
-        self.outbox.iter().any(|outbox| outbox.has_effects_to_send() || outbox.kept_letters().next().is_some())
-    }
-
-    fn waits_only_for_sinks(&self) -> bool {
-        self.outbox.as_ref().is_some_and(|outbox| outbox.waiting.iter().all(|effect| effect.kind.sink().is_some()))
-    }
-
-    fn label(&self) -> Label {
-        Label::new(self.activation.incarnation, self.activation.reservation, self.takes_slot())
     }
 }
 

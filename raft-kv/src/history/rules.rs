@@ -1,5 +1,5 @@
 //! Decides which keys have a history, and for how long. A rule applies to a *group* of keys
-//! (`Extension::history_group`). Each shard has its own copy of the rules. So a rule takes effect at one log entry,
+//! (`KeyedValue::group`). Each shard has its own copy of the rules. So a rule takes effect at one log entry,
 //! and the shard knows exactly since when its histories are complete.
 
 use rafted_value::LogTime;

@@ -118,15 +118,15 @@ impl<K: KeyedValue> Keyspace<K> {
         self.dispatcher.admission.check(groups, account, TimeLimit::new(timeout))
     }
 
-    /// Declares that commands may stall for the keys with one of these `Extension::history_group`s. Each group gets
+    /// Declares that commands may stall for the keys of these [groups](KeyedValue::group). Each group gets
     /// its own limit of commands in flight, so that other keys do not wait for it. Only a node's first call counts.
     #[doc(hidden)]
     pub fn declare_slow(&self, groups: Vec<&'static str>) {
-        let (name, group_of) = (self.name.clone(), K::EXTENSION.history_group);
+        let name = self.name.clone();
         self.dispatcher.admission.declare_slow(
             groups.len(),
             Box::new(move |keyspace, key| {
-                let group = group_of(key).filter(|_| *keyspace == *name)?;
+                let group = K::group(key).filter(|_| *keyspace == *name)?;
                 groups.iter().position(|slow| *slow == group)
             }),
         );
@@ -281,13 +281,13 @@ impl<K: KeyedValue> Keyspace<K> {
         };
         let target = Target { id, ..self.target(key) };
         let party =
-            (permit.is_none() && !(K::EXTENSION.finishes_work)(inner)).then(|| K::account(key).unwrap_or_default());
+            (permit.is_none() && !K::REQUESTS.finishes_work(inner)).then(|| K::account(key).unwrap_or_default());
         let done = self.dispatcher.command::<Shard<K>, _>(target, party, command, limit, read).await;
         if let Some(permit) = permit {
             permit.finish_with(&done);
         }
         match done {
-            Err(KvError::NotHappened(refusal)) if !K::EXTENSION.is_built_in => Err(in_users_versions(refusal).into()),
+            Err(KvError::NotHappened(refusal)) if !K::IS_BUILT_IN => Err(in_users_versions(refusal).into()),
             done => done?.map_err(|refused| refusal_error(refused, once.clone())),
         }
     }
@@ -602,8 +602,12 @@ fn merge(pages: Vec<Page>, limit: u32) -> Page {
     Page { keys: merged.items, more: merged.reached.is_some() }
 }
 
+fn malformed(reason: impl ToString) -> KvError {
+    NotHappened::Malformed(reason.to_string()).into()
+}
+
 fn mismatch() -> KvError {
-    NotHappened::Malformed("the shard's answer does not match the query".to_owned()).into()
+    malformed("the shard's answer does not match the query")
 }
 
 fn refusal_error(refused: Refused, once: Option<Once>) -> KvError {

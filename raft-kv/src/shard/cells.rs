@@ -140,7 +140,7 @@ impl<K: KeyedValue> Cells<K> {
                 was_large = record.is_some_and(|record| record.heap.is_large());
                 (is_set, is_removed) = (matches!(next, Next::Set(_)), matches!(next, Next::Remove));
                 if let Next::Set(value) = &next {
-                    (before, after) = (record.map(Record::label).unwrap_or_default(), (K::EXTENSION.label)(value));
+                    (before, after) = (record.map(Record::label).unwrap_or_default(), K::label(value));
                 }
                 (next, result)
             });

@@ -19,8 +19,7 @@ const PAGE_KEYS: usize = 2_048;
 
 impl ChangesSince {
     pub(super) fn answer<K: KeyedValue>(&self, context: &Context<'_>, stored: &KeyReader<'_, K>) -> Answer<K> {
-        let (served_upper, now) =
-            (stored.moves.serves(self.range.lower())?.upper(), (K::EXTENSION.query_time)(context));
+        let (served_upper, now) = (stored.moves.serves(self.range.lower())?.upper(), K::REMOTE_QUERIES.time(context));
         let range = HashRange::new(self.range.lower(), served_upper.min(self.range.upper())).ok_or(Moved::WAIT)?;
         let mut page = ChangedCells { ranges: Vec::new(), next: None, served_upper, read_at: ReadAt::default() };
         self.fill_page(&mut page, stored, range, now);

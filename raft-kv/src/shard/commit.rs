@@ -3,6 +3,7 @@
 //!
 //! Parking and moves put keys into cells, too. They change neither a value nor its version.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use rafted_value::{Context, LogTime, Wire};
@@ -15,8 +16,8 @@ use super::new_fields;
 use super::requests::{Admitted, KeptReply};
 use super::row_store::RowUpdate;
 use crate::hash::KeyHash;
-use crate::history::{Recorder, VERSIONS_PER_MILLISECOND_BITS};
-use crate::keyed_value::{KeyResult, KeyedValue, Next, Outcome};
+use crate::history::{HistoryEntry, Recorder, VERSIONS_PER_MILLISECOND_BITS};
+use crate::keyed_value::{KeyOutcome, KeyResult, KeyedValue, Next, NextBytes, Outcome};
 use crate::rows::batch::RowBatch;
 
 /// The event that the user's hook (`KeyedHook`) gets after a command or timeout has run on a key. It has the key's old
@@ -37,6 +38,8 @@ pub(super) struct Change<'a> {
     /// The request to record, if the change counts as run.
     pub(super) request: Option<Admitted>,
     pub(super) is_hooked: bool,
+    /// If the change has run on the leader, the size of the next value in the log.
+    pub(super) logged_bytes: Option<usize>,
 }
 
 impl<K: KeyedValue> Shard<K> {
@@ -50,14 +53,17 @@ impl<K: KeyedValue> Shard<K> {
     /// Wakes a key that the shard serves, and describes its next change.
     pub(super) fn prepare<'a>(&mut self, context: &Context<'_>, hash: KeyHash, key: &'a str) -> Change<'a> {
         self.parker().wake(hash, key);
-        let now = context.log_time();
+        let (now, is_hooked) = (context.log_time(), context.is_hooked());
         let recorder = Recorder { earliest: self.histories.earliest::<K>(key, now), ..Recorder::default() };
-        Change { key, hash, version: self.next_version(now), recorder, request: None, is_hooked: context.is_hooked() }
+        Change { key, hash, version: self.next_version(now), recorder, request: None, is_hooked, logged_bytes: None }
     }
 
     /// Whether the leader has computed `result` from the key's present value. If so, the change gets its version.
     pub(super) fn accept(&self, result: &KeyResult, change: &mut Change<'_>) -> bool {
         change.version = result.version;
+        if let Ok(KeyOutcome { next: NextBytes::Set(value), .. }) = &result.outcome {
+            change.logged_bytes = Some(value.len());
+        }
         let version = self.cells.get(change.hash, change.key).map(|record| record.version);
         result.basis == version && result.version > self.last_version
     }
@@ -72,7 +78,7 @@ impl<K: KeyedValue> Shard<K> {
         change: Change<'_>,
         run: impl FnOnce(&Context<'_>, Option<&K>, &mut Recorder) -> Outcome<K, R>,
     ) -> (VersionedReply<R>, bool) {
-        let (Change { key, hash, version: next_version, mut recorder, request, is_hooked }, now) =
+        let (Change { key, hash, version: next_version, mut recorder, request, is_hooked, logged_bytes }, now) =
             (change, context.log_time());
         let before = is_hooked.then(|| self.cells.get(hash, key).cloned());
 
@@ -83,6 +89,9 @@ impl<K: KeyedValue> Shard<K> {
             let Outcome { mut next, reply, load, ran } = run(&with_table, value, &mut recorder);
             self.rows.assert_present(&with_table, hash, value, &next);
             new_fields::reset(context, &mut next);
+            if recorder.earliest.is_some() && recorder.entry.is_none() && !recorder.erases {
+                recorder.entry = entry_of(&with_table, key, (value, &next), logged_bytes);
+            }
             let rows = RowUpdate::take(value, &mut next);
             self.size_check.assert_storable(context, &next);
             let version = match &next {
@@ -141,4 +150,25 @@ impl<K: KeyedValue> Shard<K> {
         }
         (VersionedReply { reply, version, repeated: false }, ran)
     }
+}
+
+/// Returns the entry of `KeyedValue::HISTORY`, if the value changes. If commands run on the leader, replicas may have
+/// different code for the entry. So its weight must come from the log, and a panic must not fail the change.
+fn entry_of<K: KeyedValue>(
+    context: &Context<'_>,
+    key: &str,
+    (before, next): (Option<&K>, &Next<K>),
+    logged_bytes: Option<usize>,
+) -> Option<HistoryEntry> {
+    let (history, after) = match next {
+        Next::Set(value) => (K::HISTORY?, Some(value)),
+        Next::Remove if before.is_some() => (K::HISTORY?, None),
+        _ => return None,
+    };
+    let bytes = catch_unwind(AssertUnwindSafe(|| history.entry(context, key, before, after))).unwrap_or_else(|_| {
+        tracing::error!(type_name = K::NAME, "`History::entry` has panicked, so the entry is empty: correct that code");
+        Vec::new()
+    });
+    let weight = after.map_or(0, |_| logged_bytes.unwrap_or(bytes.len()));
+    Some(HistoryEntry { bytes, weight: u32::try_from(weight).unwrap_or(u32::MAX) })
 }

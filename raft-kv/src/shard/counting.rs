@@ -47,7 +47,7 @@ mod tests {
 
     use super::*;
     use crate::hash::{HashRange, KeyHash};
-    use crate::keyed_value::{Extension, Label, Next, Outcome};
+    use crate::keyed_value::{Label, Next, Outcome};
 
     rafted_value::messages! {
         struct Item { generation: u64, batch: u64, is_active: bool }
@@ -55,7 +55,6 @@ mod tests {
 
     impl KeyedValue for Item {
         const NAME: &'static str = "item";
-        const EXTENSION: Extension<Self> = Extension { label: Self::label, ..Extension::NONE };
         type Command = ();
         type Reply = ();
         type Query = ();
@@ -70,9 +69,7 @@ mod tests {
         fn account(key: &str) -> Option<&str> {
             key.split_once('/').map(|(account, _)| account)
         }
-    }
 
-    impl Item {
         fn label(&self) -> Label {
             Label::new(self.generation, self.batch, self.is_active)
         }

@@ -19,7 +19,7 @@
 //!
 //! A slow call of [`KeyedValue::decide`] delays only its own key (`plan/calls.rs`).
 //!
-//! A tick takes the earliest due keys. If a `history_group` keeps it from reaching all of them, that group *rests*: the
+//! A tick takes the earliest due keys. If a group keeps it from reaching all of them, that group *rests*: the
 //! next tick takes the keys of other groups. So one group's backlog of timeouts does not delay the others.
 
 use std::cell::Cell;
@@ -308,7 +308,7 @@ impl<K: KeyedValue> Turn<'_, K> {
         if K::RUNS_ON_LEADER {
             self.plan.lock().stuck_timeouts = if more { stuck } else { 0 };
         }
-        let blocking_group = (K::EXTENSION.history_group)(&last_key).filter(|_| more && is_blocked).map(str::to_owned);
+        let blocking_group = K::group(&last_key).filter(|_| more && is_blocked).map(str::to_owned);
         Ok(DueTimeouts { keys, results, more, blocking_group })
     }
 

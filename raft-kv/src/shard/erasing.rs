@@ -113,7 +113,7 @@ impl<K: KeyedValue> Shard<K> {
     }
 
     pub(super) fn hides_deleted_keys(context: &Context<'_>) -> bool {
-        K::EXTENSION.hides_deleted_keys && EntryRules::of(context).hides_deleted_keys
+        K::REQUESTS.hides_deleted_keys() && EntryRules::of(context).hides_deleted_keys
     }
 
     /// Removes the text of a key without a value from its records of requests, if its type asks for that. The caller

@@ -26,7 +26,7 @@ pub(super) struct HeapSize(u32);
 impl HeapSize {
     /// Returns 0 if the value reports its own size. A type that parks must do so, because parking stores the sizes.
     pub(super) fn of<K: KeyedValue>(value: &K) -> Self {
-        if K::EXTENSION.is_built_in || K::PARKS || !std::mem::needs_drop::<K>() {
+        if K::IS_BUILT_IN || K::PARKS || !std::mem::needs_drop::<K>() {
             return Self(0);
         }
         let measure = || is_default_size::<K>(|| value.size()).then(|| with_encoded(value, <[u8]>::len).ok())?;

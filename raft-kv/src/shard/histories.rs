@@ -105,7 +105,7 @@ impl Histories {
 
     /// Returns the time after which the key's history has all changes, or `None` if the key has no history.
     pub(super) fn earliest<K: KeyedValue>(&self, key: &str, now: LogTime) -> Option<LogTime> {
-        self.rules.earliest(|| (K::EXTENSION.history_group)(key), now)
+        self.rules.earliest(|| K::group(key), now)
     }
 
     /// Adds the entry for the change that has this version. `kept` lists the ranges of rows that it has dropped.
@@ -260,7 +260,7 @@ impl Histories {
 
 /// Returns the prefix of all rows of a key's history.
 pub(super) fn prefix_of<K: KeyedValue>(key: &str) -> Vec<u8> {
-    layout::prefix((K::EXTENSION.history_group)(key).unwrap_or_default(), key)
+    layout::prefix(K::group(key).unwrap_or_default(), key)
 }
 
 fn by_age(table: &Table, group: u32, oldest: u64) -> impl DoubleEndedIterator<Item = KnownRow> {

@@ -17,7 +17,7 @@ rafted_value::messages! {
 
     pub enum HistoryQuery {
         Rules(KeyHash),
-        /// Calls `Extension::read_history`.
+        /// Calls `Recording::read`.
         Read { key: String, query: Vec<u8> },
         /// Lists the keys that have changed after a time. The search begins at the row `from`.
         Changed { prefix: String, after: LogTime, from: Vec<u8>, limit: u32 },

@@ -84,7 +84,7 @@ pub(super) struct Member<'a> {
 
 impl<'a> Member<'a> {
     pub(super) fn of<K: KeyedValue>(hash: KeyHash, key: &'a str) -> Option<Self> {
-        let group = (K::EXTENSION.history_group)(key)?;
+        let group = K::group(key)?;
         Some(Self { key, hash, group, account: K::account(key).unwrap_or_default() })
     }
 
@@ -128,8 +128,7 @@ impl Indexes {
     /// Whether the key's group has a rule or rows. This never reads the table.
     pub(super) fn covers<K: KeyedValue>(&self, key: &str) -> bool {
         self.is_in_use()
-            && (K::EXTENSION.history_group)(key)
-                .is_some_and(|group| self.rule(group).is_some() || !self.0.editions_of(group).is_empty())
+            && K::group(key).is_some_and(|group| self.rule(group).is_some() || !self.0.editions_of(group).is_empty())
     }
 
     pub(super) fn rule(&self, group: &str) -> Option<u64> {

@@ -16,7 +16,7 @@ use super::message::{Reply, ShardReply};
 use super::moves::{Moved, Phase, Tracker};
 use crate::hash::{HashRange, KeyHash};
 use crate::index::{IndexGroup, KeyTerms, TermChange};
-use crate::keyed_value::KeyedValue;
+use crate::keyed_value::{KeyedValue, recording};
 use crate::rows::layout::INDEX_RULES;
 
 /// One `IndexGroup` visits or writes about this many keys and rows. Old logs must replay with the same number.
@@ -55,7 +55,7 @@ impl<K: KeyedValue> Shard<K> {
         if !has_value {
             self.indexes.remove(self.rows.table_mut(), &mut tracker, member);
         } else if self.indexes.set(self.rows.table_mut(), &mut tracker, member, terms) {
-            (K::EXTENSION.on_unindexed)(context);
+            recording::<K>().on_unindexed(context);
         }
     }
 
@@ -126,7 +126,7 @@ impl<K: KeyedValue> Shard<K> {
                     return (found, u64::from(hash.0));
                 }
                 last_hash = hash;
-                if (K::EXTENSION.history_group)(key.as_str()) == Some(group) {
+                if K::group(key.as_str()) == Some(group) {
                     found.push(key.as_str().to_owned());
                     work += WORK_PER_MEMBER;
                 } else {

@@ -37,12 +37,11 @@ impl VersionScan {
         let (mut answers, mut bytes) = (0, 0);
         for (at, found) in stored.walk_records(range, self.after.as_deref(), MAX_KEYS).enumerate() {
             let key = found.0.1.as_str();
-            let is_live = |facts: &KeyFacts| {
-                K::EXTENSION.expires_since.is_none() || facts.deadline.is_none_or(|deadline| deadline > now)
-            };
+            let is_live =
+                |facts: &KeyFacts| K::EXPIRY.is_none() || facts.deadline.is_none_or(|deadline| deadline > now);
             if let Some(KeyFacts { version, generation, deadline, has_work }) = stored.facts(&found).filter(is_live) {
                 let record = (version > self.known_version || has_work).then(|| stored.record_in(&found)).flatten();
-                let ask = |value| encode_to_vec(&(K::EXTENSION.query_at)(value, context, now, key, decode(query)?));
+                let ask = |value| encode_to_vec(&K::REMOTE_QUERIES.answer(value, context, now, key, decode(query)?));
                 let answer = record.as_ref().map(|record| ask(&record.value)).transpose()?;
                 answers += usize::from(answer.is_some());
                 bytes += key.len() + answer.as_ref().map_or(0, Vec::len);
@@ -74,7 +73,7 @@ fn accounts_at_rest<K: KeyedValue>(
     now: LogTime,
 ) -> Option<Vec<(String, u64)>> {
     let has_work = stored.cells.working(served).next().is_some() || !stored.parked_with_work(None, 1).is_empty();
-    if has_work || (K::EXTENSION.expires_since.is_some() && stored.due_keys(now, served).next().is_some()) {
+    if has_work || (K::EXPIRY.is_some() && stored.due_keys(now, served).next().is_some()) {
         return None;
     }
     let tallies = stored.cells.cells().map(|(_, cell)| &cell.keys.tally).chain([&stored.cells.parked.tally]);

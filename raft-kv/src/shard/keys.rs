@@ -16,7 +16,7 @@ use super::tally::CellTally;
 use super::time_index::update_index;
 use crate::envelope::envelope;
 use crate::hash::{HashRange, KeyHash};
-use crate::keyed_value::{KeyedValue, Label, Next, OlderForm};
+use crate::keyed_value::{KeyedValue, Label, Next, OlderForm, RowRole, further_rows};
 use crate::rows::Rows;
 
 /// The memory that a key needs in addition to its name and value, in bytes.
@@ -116,7 +116,7 @@ impl<K: KeyedValue> Record<K> {
 
     fn sizes(&self) -> Sizes {
         let (data, memory) = (self.weight(), self.bytes().saturating_add(OVERHEAD_BYTES_PER_KEY));
-        let can_leave = || !(K::EXTENSION.stays_in_memory)(&self.value) || (K::EXTENSION.parks_with_work)(&self.value);
+        let can_leave = || !K::stays_in_memory(&self.value) || K::parks_with_work(&self.value);
         let is_movable = K::PARKS && data <= MAX_PARKED_WEIGHT && can_leave();
         Sizes { data, memory, movable: if is_movable { memory + size_of::<K>() as u64 } else { 0 } }
     }
@@ -131,17 +131,17 @@ impl<K: KeyedValue> Record<K> {
     }
 
     fn all_rows(&self) -> impl Iterator<Item = &Rows> {
-        let fields = self.value.rows().into_iter().chain((K::EXTENSION.side_rows)(&self.value));
-        fields.chain((K::EXTENSION.extra_rows)(&self.value))
+        let further = further_rows(&self.value).into_iter().filter(|(role, _)| *role != RowRole::Draft);
+        self.value.rows().into_iter().chain(further.map(|(_, rows)| rows))
     }
 
     pub(super) fn label(&self) -> Label {
-        (K::EXTENSION.label)(&self.value)
+        K::label(&self.value)
     }
 
-    /// Whether the value has expired (`Extension::expires_since`). `now` is called only if the value can expire.
+    /// Whether the value has expired (`KeyedValue::EXPIRY`). `now` is called only if the value can expire.
     pub(super) fn has_expired(&self, now: impl FnOnce() -> LogTime) -> bool {
-        K::EXTENSION.expires_since.is_some() && self.value.deadline().is_some_and(|deadline| deadline <= now())
+        K::EXPIRY.is_some() && self.value.deadline().is_some_and(|deadline| deadline <= now())
     }
 }
 

@@ -15,7 +15,7 @@ use crate::hash::HashRange;
 use crate::history::layout::is_history;
 use crate::history::time_of_version;
 use crate::index::layout::is_terms;
-use crate::keyed_value::KeyedValue;
+use crate::keyed_value::{KeyedValue, recording};
 use crate::rows::batch::RowBatch;
 use crate::rows::layout::{HISTORY_RULES, INDEX_RULES, Space, after_prefix};
 
@@ -58,7 +58,7 @@ impl<K: KeyedValue> Shard<K> {
                 self.indexes.adopt_rules(served.is_none());
                 self.cells.add(range, self.incoming.take());
                 if self.indexes.is_in_use() {
-                    (K::EXTENSION.on_unindexed)(context);
+                    recording::<K>().on_unindexed(context);
                 }
             }
             KeyAction::ForgetReceived => {

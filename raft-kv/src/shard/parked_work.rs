@@ -1,4 +1,4 @@
-//! Lets the leader find and read the keys that were parked with work (`Extension::parks_with_work`).
+//! Lets the leader find and read the keys that were parked with work (`KeyedValue::parks_with_work`).
 
 use super::Shard;
 use super::parking::Found;

@@ -150,7 +150,7 @@ impl<K: KeyedValue> Parker<'_, K> {
     /// Parks one key in the current version of its type, unless it has work. `is_new` saves a lookup if the key has
     /// just got its first value.
     pub(super) fn park_restored(&mut self, key: &str, is_new: bool) {
-        if self.cells.record_of(key).is_none_or(|record| !(K::EXTENSION.stays_in_memory)(&record.value)) {
+        if self.cells.record_of(key).is_none_or(|record| !K::stays_in_memory(&record.value)) {
             self.park_key(&Key::new(key), (K::VERSION, is_new));
         }
     }

@@ -266,7 +266,7 @@ impl<K: KeyedValue> Plan<K> {
         }
         let is_known = !matches!(expected, Expected::Unknown);
         let is_settled = planned.is_none() && round.is_current() && self.last_for_all <= round.ended();
-        let has_history = self.rules.earliest(|| (K::EXTENSION.history_group)(call.key), LogTime::default()).is_some();
+        let has_history = self.rules.earliest(|| K::group(call.key), LogTime::default()).is_some();
         let index = self.next_version();
         Some((Inputs { prediction, is_known, is_settled, is_overdue, has_history, index }, decided))
     }

@@ -71,7 +71,7 @@ impl<K: KeyedValue> PageCells<K> {
         }
         // The subtraction cannot underflow, because only the first cell can begin at hash 0.
         let range = all.next().and_then(|(next, _)| HashRange::new(from, KeyHash(next.0 - 1))).unwrap_or(range);
-        let copied_at = (K::EXTENSION.query_time)(context);
+        let copied_at = K::REMOTE_QUERIES.time(context);
         Ok(Self { range, cells, table: keys.table.clone(), parked_keys: keys.cells.parked.keys, copied_at })
     }
 
@@ -89,8 +89,8 @@ impl<K: KeyedValue> PageCells<K> {
             (Vec::new(), self.range.upper())
         };
         let (range, began) =
-            (HashRange::new(self.range.lower(), upper).unwrap_or(self.range), (K::EXTENSION.scan_clock)(context));
-        let is_late = || (K::EXTENSION.scan_clock)(context).saturating_sub(began) >= PAGE_TIME;
+            (HashRange::new(self.range.lower(), upper).unwrap_or(self.range), K::REMOTE_QUERIES.clock(context));
+        let is_late = || K::REMOTE_QUERIES.clock(context).saturating_sub(began) >= PAGE_TIME;
         let start = scan.after.as_deref().map(|after| (range.lower(), after));
         let in_cells = || {
             self.cells.iter().flat_map(|cell| {
@@ -116,7 +116,7 @@ impl<K: KeyedValue> PageCells<K> {
         let live = || all().filter(|(_, record)| !record.has_expired(|| self.copied_at));
         let (mut keys, mut bytes, answers) = (Vec::new(), 0, PageAnswers::default());
         let values = live().take(limit).map(|(key, record)| (key.to_owned(), record.value.clone()));
-        answers.ask_early(context, self.copied_at, ((K::EXTENSION.history_group)(&scan.prefix), &scan.query), values);
+        answers.ask_early(context, self.copied_at, (K::group(&scan.prefix), &scan.query), values);
         for (key, record) in yielding(live()) {
             let answer = answers.of(context, self.copied_at, key, &record.value, &scan.query);
             bytes += key.len() + answer.bytes();
@@ -151,10 +151,9 @@ impl PageAnswers {
         (group, query): (Option<&str>, &[u8]),
         mut values: impl Iterator<Item = (String, K)>,
     ) {
-        let Some((ask, group)) = K::EXTENSION.remote_queries.map(|remote| remote.page).zip(group) else { return };
-        let Ok(query) = decode(query) else { return };
-        let answers =
-            catch_unwind(AssertUnwindSafe(|| ask(context, at, group, query, &mut values))).unwrap_or_default();
+        let (Some(group), Ok(query)) = (group, decode::<K::Query>(query)) else { return };
+        let ask = || K::REMOTE_QUERIES.answer_page(context, at, group, query, &mut values);
+        let answers = catch_unwind(AssertUnwindSafe(ask)).unwrap_or_default();
         let encoded = |(key, answer)| Some((key, limited(KeyAnswer::Encoded(encode_to_vec(&answer).ok()?))));
         self.early.borrow_mut().extend(answers.into_iter().filter_map(encoded));
     }
@@ -172,10 +171,7 @@ impl PageAnswers {
             return answer;
         }
         let run = || {
-            let (answer, ends_page) = match K::EXTENSION.remote_queries.map(|remote| remote.row) {
-                Some(row) => row(value, context, at, key, decode(query)?),
-                None => ((K::EXTENSION.query_at)(value, context, at, key, decode(query)?), false),
-            };
+            let (answer, ends_page) = K::REMOTE_QUERIES.answer_in_page(value, context, at, key, decode(query)?);
             self.is_ended.set(self.is_ended.get() || ends_page);
             encode_to_vec(&answer)
         };
@@ -209,7 +205,7 @@ mod tests {
     use rafted_value::Value as _;
 
     use super::*;
-    use crate::keyed_value::{Extension, Outcome};
+    use crate::keyed_value::{Outcome, RemoteQueries};
     use crate::shard::{Precondition, Run, Shard, ShardCommand, ShardId, ShardQuery, Step};
 
     rafted_value::messages! {
@@ -220,17 +216,7 @@ mod tests {
 
     impl KeyedValue for Item {
         const NAME: &'static str = "item";
-        const EXTENSION: Extension<Self> = Extension {
-            query_at: Self::query_at,
-            scan_clock: Self::scan_clock,
-            history_group: |key| key.split('/').next(),
-            remote_queries: Some(crate::RemoteQueries {
-                permit: Self::query_permit,
-                page: |_, _, _, _, _| Vec::new(),
-                row: |item, context, at, key, ()| (Self::query_at(item, context, at, key, ()), false),
-            }),
-            ..Extension::NONE
-        };
+        const REMOTE_QUERIES: &'static dyn RemoteQueries<Self> = &Features;
         type Command = ();
         type Reply = ();
         type Query = ();
@@ -243,19 +229,25 @@ mod tests {
         fn query(&self, _: &str, (): ()) -> u64 {
             0
         }
+
+        fn group(key: &str) -> Option<&str> {
+            key.split('/').next()
+        }
     }
 
-    impl Item {
-        fn query_permit(_: &Context<'_>, (_, group): (&str, &str), (): &()) -> Option<rafted_value::PendingPermit> {
+    struct Features;
+
+    impl RemoteQueries<Item> for Features {
+        fn permit(&self, _: &Context<'_>, (_, group): (&str, &str), (): &()) -> Option<rafted_value::PendingPermit> {
             if group == "slow" { Some(Box::pin(std::future::pending())) } else { None }
         }
 
-        fn query_at(&self, _: &Context<'_>, copied_at: LogTime, key: &str, (): ()) -> u64 {
+        fn answer(&self, _: &Item, _: &Context<'_>, copied_at: LogTime, key: &str, (): ()) -> u64 {
             assert!(!key.ends_with("00"), "planned");
             copied_at.as_millis()
         }
 
-        fn scan_clock(context: &Context<'_>) -> Duration {
+        fn clock(&self, context: &Context<'_>) -> Duration {
             context
                 .environment::<AtomicU32>()
                 .map_or(Duration::ZERO, |reads| PAGE_TIME * reads.fetch_add(1, Ordering::Relaxed))

@@ -14,7 +14,7 @@ use super::search_messages::{IndexQuery, KeySet};
 use super::{Shard, histories};
 use crate::hash::KeyHash;
 use crate::history::time_of_version;
-use crate::keyed_value::KeyedValue;
+use crate::keyed_value::{KeyedValue, recording};
 
 /// The approximate size limit of a list or scan answer. Commands may wait while the answer is read.
 const ANSWER_BYTES: usize = 256 << 10;
@@ -30,7 +30,7 @@ impl<K: KeyedValue> Shard<K> {
             | ShardQuery::ScanWithDeadlines { .. }
             | ShardQuery::Versions(_)
             | ShardQuery::Index(_)
-            | ShardQuery::History(_)) => self.answer_at(context, (K::EXTENSION.query_time)(context), query)?,
+            | ShardQuery::History(_)) => self.answer_at(context, K::REMOTE_QUERIES.time(context), query)?,
             ShardQuery::ScanPrefix(scan) => PageCells::new(context, &keys, &scan)?.answer(context, &scan),
             ShardQuery::AtCheckpoint(query) => self.read_checkpoint_later(context, *query)(context),
             ShardQuery::ChangesSince(asked) => asked.answer(context, &keys)?,
@@ -128,7 +128,7 @@ impl<K: KeyedValue> Shard<K> {
         if !may_be_slow {
             return Err(query);
         }
-        let (shard, now) = (self.clone(), (K::EXTENSION.query_time)(context));
+        let (shard, now) = (self.clone(), K::REMOTE_QUERIES.time(context));
         Ok(Box::new(move |context| shard.answer_at(context, now, query).unwrap_or_else(Moved::into)))
     }
 
@@ -142,16 +142,15 @@ impl<K: KeyedValue> Shard<K> {
         Self::require_page_permit(context, owners, query);
     }
 
-    /// Returns the account and the `history_group` of a key or prefix. A missing one is empty.
+    /// Returns the account and the group of a key or prefix. A missing one is empty.
     pub(super) fn owners_of(key: &str) -> (&str, &str) {
-        (K::account(key).unwrap_or_default(), (K::EXTENSION.history_group)(key).unwrap_or_default())
+        (K::account(key).unwrap_or_default(), K::group(key).unwrap_or_default())
     }
 
     /// If an encoded query needs a permit for the keys of these owners, requires one permit for the whole page.
     pub(super) fn require_page_permit(context: &Context<'_>, owners: (&str, &str), query: &[u8]) {
-        if let Some(permit_for) = K::EXTENSION.remote_queries.map(|remote| remote.permit)
-            && let Ok(query) = decode::<K::Query>(query)
-            && let Some(permit) = permit_for(context, owners, &query)
+        if let Ok(query) = decode::<K::Query>(query)
+            && let Some(permit) = K::REMOTE_QUERIES.permit(context, owners, &query)
         {
             context.require_permit(permit);
         }
@@ -168,7 +167,7 @@ impl<K: KeyedValue> Shard<K> {
         let found = self.keys().live_record(context, key);
         self.count_query(context, hash, || found.as_ref().map(|record| record.value.query_load(&query)));
         let Some(record) = found else { return Ok(ShardAnswer::NotFound) };
-        let answer = (K::EXTENSION.query_at)(&record.value, context, (K::EXTENSION.query_time)(context), key, query);
+        let answer = K::REMOTE_QUERIES.answer(&record.value, context, K::REMOTE_QUERIES.time(context), key, query);
         Ok(ShardAnswer::Got { answer, version: record.version })
     }
 
@@ -180,8 +179,7 @@ impl<K: KeyedValue> Shard<K> {
     ) -> Result<LongQuery<ShardAnswer<K::Answer>>, ShardQuery<K::Query>> {
         let ShardQuery::Get { key, query } = query else { return Err(query) };
         let hash = KeyHash::of(&key);
-        let permit =
-            K::EXTENSION.remote_queries.and_then(|remote| (remote.permit)(context, Self::owners_of(&key), &query));
+        let permit = K::REMOTE_QUERIES.permit(context, Self::owners_of(&key), &query);
         let may_be_slow = permit.is_some() || self.table().has_files();
         let found = (may_be_slow && self.moves.serves(hash).is_ok()).then(|| self.keys().find(&key));
         let (load, found) = match found {
@@ -195,11 +193,11 @@ impl<K: KeyedValue> Shard<K> {
         if let Some(permit) = permit {
             context.require_permit(permit);
         }
-        let (table, now) = (self.table().clone(), (K::EXTENSION.query_time)(context));
+        let (table, now) = (self.table().clone(), K::REMOTE_QUERIES.time(context));
         Ok(Box::new(move |context| {
             let found = found.load(&table, &key).filter(|record| !record.has_expired(|| now));
             found.map_or(ShardAnswer::NotFound, |record| {
-                let answer = (K::EXTENSION.query_at)(&record.value, &context.with_table(&table, 0), now, &key, query);
+                let answer = K::REMOTE_QUERIES.answer(&record.value, &context.with_table(&table, 0), now, &key, query);
                 ShardAnswer::Got { answer, version: record.version }
             })
         }))
@@ -225,7 +223,7 @@ impl<K: KeyedValue> Shard<K> {
         query: CheckpointQuery,
     ) -> LongQuery<ShardAnswer<K::Answer>> {
         let copy = self.moves.serves(query.from).map(|served| self.checkpoints.copy(query.id, served).cloned());
-        let (moves, now) = (Moves::new(self.moves.ownership().clone()), (K::EXTENSION.query_time)(context));
+        let (moves, now) = (Moves::new(self.moves.ownership().clone()), K::REMOTE_QUERIES.time(context));
         let version = self.last_version;
         Box::new(move |context| {
             let answer = copy.and_then(|copy| {
@@ -274,7 +272,7 @@ impl<K: KeyedValue> Shard<K> {
                     }
                 }
                 let current = record.as_ref().map(|record| &record.value);
-                HistoryAnswer::Read((K::EXTENSION.read_history)(&context, now, current, &key, earliest, &query))
+                HistoryAnswer::Read(recording::<K>().read(&context, (now, earliest), current, &key, &query))
             }
             HistoryQuery::Usage(at) => HistoryAnswer::Usage(Box::new(histories::usage::<K>(self.table(), served, *at))),
             HistoryQuery::Changed { prefix, after, from, limit } => {

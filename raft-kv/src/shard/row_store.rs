@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use itertools::Itertools as _;
 use rafted_value::{Context, LogTime, Table};
 
 use super::message::StagedRows;
@@ -18,7 +19,7 @@ use super::rules::EntryRules;
 use crate::hash::{HashRange, KeyHash};
 use crate::history::layout::{cost_of, is_history, part_of};
 use crate::index::layout::{derived_rows, is_terms};
-use crate::keyed_value::{KeyedValue, Next};
+use crate::keyed_value::{KeyedValue, Next, RowRole, further_rows};
 use crate::rows::batch::RowBatch;
 use crate::rows::layout::{Space, Staged, after_prefix, hash_of, rows_prefix};
 use crate::rows::origin::Origin;
@@ -105,8 +106,8 @@ impl Doomed {
 /// Staged rows become garbage if no further rows, and no value for them, arrive for this long.
 const STAGED_FOR: Duration = Duration::from_secs(3_600);
 
-/// A key's rows, side rows, draft and extra rows, each before and after a command that has changed them.
-pub(super) struct RowUpdate([Option<(Rows, Rows)>; 3], Vec<(Rows, Rows)>);
+/// A key's own rows and its further rows, each before and after a command that has changed them.
+pub(super) struct RowUpdate(Option<(Rows, Rows)>, Vec<(RowRole, (Rows, Rows))>);
 
 impl RowUpdate {
     /// Takes the row writes out of a key's next value. Returns `None` if the rows are unchanged.
@@ -121,32 +122,22 @@ impl RowUpdate {
                 .then(|| (before.cloned().unwrap_or_default(), after.map(Rows::take_unwritten).unwrap_or_default()))
         };
         let generation = next.as_deref().and_then(K::rows).and_then(Rows::generation);
+        let own = change(current.and_then(K::rows), next.as_deref_mut().and_then(K::rows_mut));
+        let (mut before, mut further) = (current.map(further_rows).unwrap_or_default(), Vec::new());
         // A draft that has become the key's rows is no garbage.
-        let draft = current.and_then(K::EXTENSION.draft_rows).filter(|draft| draft.generation() != generation);
-        let extra = extra_changes(
-            current.map(K::EXTENSION.extra_rows).unwrap_or_default(),
-            next.as_deref_mut().map(K::EXTENSION.extra_rows_mut).unwrap_or_default(),
-        );
-        let changes = [
-            change(current.and_then(K::rows), next.as_deref_mut().and_then(K::rows_mut)),
-            change(current.and_then(K::EXTENSION.side_rows), next.as_deref_mut().and_then(K::EXTENSION.side_rows_mut)),
-            change(draft, next.and_then(K::EXTENSION.draft_rows_mut)),
-        ];
-        (changes.iter().any(Option::is_some) || !extra.is_empty()).then_some(Self(changes, extra))
-    }
-}
-
-/// Pairs a key's extra rows by their generations, and returns the pairs that differ.
-fn extra_changes(mut before: Vec<&Rows>, after: Vec<&mut Rows>) -> Vec<(Rows, Rows)> {
-    let mut changes = Vec::new();
-    for new in after {
-        let old = before.iter().position(|old| old.has_place_of(new)).map(|at| before.remove(at));
-        if old.and_then(Rows::identity) != new.identity() {
-            changes.push((old.cloned().unwrap_or_default(), new.take_unwritten()));
+        before.retain(|(role, rows)| *role != RowRole::Draft || rows.generation() != generation);
+        if let Some((fields, next)) = K::FURTHER_ROWS.zip(next) {
+            fields.visit_mut(next, &mut |role: RowRole, new: &mut Rows| {
+                let (is_single, place) = (role != RowRole::Extra, new.generation());
+                let at = before.iter().position(|old| old.0 == role && (is_single || old.1.generation() == place));
+                further.extend(change(at.map(|at| before.remove(at).1), Some(new)).map(|change| (role, change)));
+            });
         }
+        let dropped = before.into_iter().filter(|(role, old)| *role == RowRole::Extra || old.identity().is_some());
+        further.extend(dropped.map(|(role, old)| (role, (old.clone(), Rows::default()))));
+        further.sort_by_key(|(role, _)| *role);
+        (own.is_some() || !further.is_empty()).then_some(Self(own, further))
     }
-    changes.extend(before.into_iter().map(|old| (old.clone(), Rows::default())));
-    changes
 }
 
 /// Returns a sample of the deleted keys, each with the start and the end of its collection in the table.
@@ -198,12 +189,23 @@ impl RowStore {
         next: &Next<K>,
     ) {
         let Next::Set(next) = next else { return };
-        let is_checked = !K::EXTENSION.is_built_in && EntryRules::of(context).checks_rows;
-        let Some(rows) = next.rows().filter(|_| is_checked) else { return };
+        if K::IS_BUILT_IN || !EntryRules::of(context).checks_rows {
+            return;
+        }
+        let further = further_rows(next);
+        let places = next.rows().into_iter().chain(further.iter().map(|field| field.1)).filter_map(Rows::generation);
+        let singles = further.iter().map(|field| field.0).filter(|role| *role != RowRole::Extra);
+        assert!(
+            further.is_empty() || (places.duplicates().next().is_none() && singles.duplicates().next().is_none()),
+            "the key is unchanged, because two `Rows` of its new value would overwrite each other: store the first \
+             rows of each field in its own command, and give at most one field the role `Side` or `Draft`"
+        );
+        let Some(rows) = next.rows() else { return };
         let (table, garbage) = (&self.table, &self.garbage_rows);
         let origin = Origin { context, hash, table, garbage };
+        let was_draft = |current: &K| further_rows(current).contains(&(RowRole::Draft, rows));
         assert!(
-            origin.allows(current.and_then(K::rows), rows) || current.and_then(K::EXTENSION.draft_rows) == Some(rows),
+            origin.allows(current.and_then(K::rows), rows) || current.is_some_and(was_draft),
             "the key is unchanged, because the `Rows` of its new value come from another key or an earlier state, and \
              a copy of `Rows` does not contain the rows: begin with the current value's `Rows` or `Rows::default()`, \
              and `put` each row, or restore a backup of the keyspace"
@@ -229,11 +231,10 @@ impl RowStore {
         update: RowUpdate,
         kept: Option<&mut RowBatch>,
     ) {
-        for (change, kept) in update.0.into_iter().zip([kept, None, None]) {
-            let Some(change) = change else { continue };
+        if let Some(change) = update.0 {
             self.replace(tracker, key, change, kept);
         }
-        for change in update.1 {
+        for (_, change) in update.1 {
             self.replace(tracker, key, change, None);
         }
     }
@@ -434,6 +435,47 @@ mod tests {
         }
 
         fn query(&self, _: &str, (): ()) {}
+    }
+
+    rafted_value::messages! { struct Pair(Vec<Rows>); }
+
+    impl KeyedValue for Pair {
+        const NAME: &'static str = "pair";
+        const FURTHER_ROWS: Option<&'static dyn crate::FurtherRows<Self>> = Some(&Nothing);
+        type Command = ();
+        type Reply = ();
+        type Query = ();
+        type Answer = ();
+
+        fn query(&self, _: &str, (): ()) {}
+    }
+
+    impl crate::FurtherRows<Pair> for Nothing {
+        fn list<'a>(&self, pair: &'a Pair) -> Vec<(RowRole, &'a Rows)> {
+            pair.0.iter().map(|rows| (RowRole::Extra, rows)).collect()
+        }
+
+        fn visit_mut(&self, pair: &mut Pair, visit: &mut dyn FnMut(RowRole, &mut Rows)) {
+            pair.0.iter_mut().for_each(|rows| visit(RowRole::Extra, rows));
+        }
+    }
+
+    #[test]
+    fn further_rows_are_refused_on_the_leader() {
+        assert!(crate::keyed_value::find_conflict::<Pair>().unwrap().contains("`RUNS_ON_LEADER`"));
+        assert_eq!(crate::keyed_value::find_conflict::<Nothing>(), None);
+    }
+
+    #[test]
+    #[should_panic = "would overwrite each other"]
+    fn two_fields_cannot_get_their_first_rows_with_one_seed() {
+        let (context, mut pair) = (Context::new(LogTime::default(), 1, None), Pair(vec![Rows::default(); 2]));
+        for rows in &mut pair.0 {
+            let mut lines = crate::Collection::default();
+            lines.put(b"a", b"line").unwrap();
+            rows.store(&context, "lines", lines).unwrap();
+        }
+        RowStore::default().assert_present(&context, KeyHash::of("k"), None, &Next::Set(pair));
     }
 
     #[test]

@@ -14,7 +14,7 @@ use super::rules::EntryRules;
 use super::version::schema_in;
 use crate::hash::KeyHash;
 use crate::history::{first_version_after, time_of_version};
-use crate::keyed_value::{KeyedValue, Outcome};
+use crate::keyed_value::{KeyedValue, Outcome, recording};
 use crate::rows::batch::RowBatch;
 use crate::rows::draw_id;
 use crate::rows::layout::{Space, hash_of};
@@ -98,7 +98,7 @@ impl<K: KeyedValue> Shard<K> {
         }
         let (reply, ran) = self.commit(context, change, |context, value, recorder| {
             let Some(result) = result else {
-                return (K::EXTENSION.recorded_command)(context, value, key, command, recorder);
+                return recording::<K>().command(context, value, key, command, recorder);
             };
             let Outcome { next, reply, load, ran } = read_outcome(context, result.outcome);
             Outcome { next, reply: or_stop(context, read_reply::<K>(schema_in::<K>(context), &reply)), load, ran }
@@ -118,7 +118,7 @@ impl<K: KeyedValue> Shard<K> {
         };
         let (reply, ran) = mark.repeat(at).map_or_else(|| self.run_call(context, call), |reply| (reply, false));
         if ran && let ShardReply::Ran(ran) = &reply {
-            mark = Mark::after(at, Some(&ran.reply).filter(|reply| (K::EXTENSION.is_failure)(reply)));
+            mark = Mark::after(at, Some(&ran.reply).filter(|reply| K::REQUESTS.is_failure(reply)));
         }
         // An erasure or a deletion may write receipts, which makes the slot outdated.
         let slot = if self.is_being_erased(key) || Self::hides_deleted_keys(context) { find_slot(self) } else { slot };
@@ -135,7 +135,7 @@ impl<K: KeyedValue> Shard<K> {
             // Only the entry of a history needs a version.
             let version = change.recorder.earliest.map_or(self.last_version, |_| change.version);
             self.commit(context, Change { version, is_hooked: false, ..change }, |context, value, recorder| {
-                recorder.entry = recorder.earliest.and_then(|_| (K::EXTENSION.removal_entry)(value?, context, key));
+                recorder.entry = recorder.earliest.and_then(|_| recording::<K>().removal_entry(context, value?, key));
                 Outcome::remove(())
             });
         }

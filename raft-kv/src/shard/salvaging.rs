@@ -16,7 +16,7 @@ use super::requests::save_requests;
 use crate::hash::{HashRange, KeyHash};
 use crate::history::time_of_version;
 use crate::index::layout::belongs_to_indexes;
-use crate::keyed_value::KeyedValue;
+use crate::keyed_value::{KeyedValue, RowRole, further_rows};
 use crate::rows::batch::RowBatch;
 use crate::rows::layout::hash_of;
 
@@ -66,7 +66,7 @@ impl<K: KeyedValue> ReplayObserver<Shard<K>> for Doubts {
                 ShardCommand::Import(page) => imported_keys(&page),
                 ShardCommand::Timeouts { keys, .. } => keys.into_iter().map(|due| due.key).collect(),
                 // An expired key counts as absent, even if no tick has removed it.
-                ShardCommand::Tick { .. } if K::EXTENSION.expires_since.is_some() => continue,
+                ShardCommand::Tick { .. } if K::EXPIRY.is_some() => continue,
                 ShardCommand::Tick { .. } | ShardCommand::RemovePrefix { .. } => {
                     self.has_missed_keys |= incomplete.iter().any(|row| is_index(row));
                     continue;
@@ -133,12 +133,11 @@ impl<K: KeyedValue> Shard<K> {
             return KeyRemains::Absent;
         };
         // A read returns only rows that are certainly current. So all rows are right if their number is.
-        let has_all_rows =
-            record.value.rows().into_iter().chain((K::EXTENSION.extra_rows)(&record.value)).all(|rows| {
-                let found =
-                    rows.ranges(KeyHash::of(key)).into_iter().map(|(start, end)| self.table().range(&start, &end));
-                found.flatten().count() as u64 == rows.collections().map(|(_, count, _)| count).sum::<u64>()
-            });
+        let extra = further_rows(&record.value).into_iter().filter(|(role, _)| *role == RowRole::Extra);
+        let has_all_rows = record.value.rows().into_iter().chain(extra.map(|(_, rows)| rows)).all(|rows| {
+            let found = rows.ranges(KeyHash::of(key)).into_iter().map(|(start, end)| self.table().range(&start, &end));
+            found.flatten().count() as u64 == rows.collections().map(|(_, count, _)| count).sum::<u64>()
+        });
         if has_all_rows { KeyRemains::Whole(record.value.clone()) } else { KeyRemains::Unreadable }
     }
 

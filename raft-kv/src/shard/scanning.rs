@@ -70,7 +70,7 @@ impl ScanPage {
         value: &K,
     ) -> Result<Measured<K::Answer>, WireError> {
         let Some(query) = &self.query else { return Ok((None, 0)) };
-        let answer = (K::EXTENSION.query_at)(value, context, self.now, key, decode(query)?);
+        let answer = K::REMOTE_QUERIES.answer(value, context, self.now, key, decode(query)?);
         encode(&answer).map(|bytes| (Some(answer), bytes.len()))
     }
 }

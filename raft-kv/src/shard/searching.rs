@@ -33,20 +33,20 @@ impl<K: KeyedValue> Shard<K> {
     /// `now` is the time at which the shard was copied.
     pub(super) fn answer_index(&self, context: &Context<'_>, now: LogTime, query: IndexQuery) -> Answer<K> {
         let (range, keys, indexes) = (self.moves.served()?, self.keys(), self.indexes());
-        let (began, answers) = ((K::EXTENSION.scan_clock)(context), PageAnswers::default());
+        let (began, answers) = (K::REMOTE_QUERIES.clock(context), PageAnswers::default());
         let live_record = |key: &str| keys.record(key).filter(|record| !record.has_expired(|| now));
         let reader = Reader {
             table: self.table(),
             served: range,
-            is_live: &|key| K::EXTENSION.expires_since.is_none() || keys.live_version(key, now).is_some(),
+            is_live: &|key| K::EXPIRY.is_none() || keys.live_version(key, now).is_some(),
             ask: &|key, query| {
                 let record = live_record(key)?;
                 Some((record.version, answers.of(context, now, key, &record.value, query)))
             },
-            is_late: &|| answers.should_end(|| (K::EXTENSION.scan_clock)(context).saturating_sub(began) >= PAGE_TIME),
+            is_late: &|| answers.should_end(|| K::REMOTE_QUERIES.clock(context).saturating_sub(began) >= PAGE_TIME),
         };
         let entries = |search: &Search, limit: usize, wanted: Wanted<'_>| {
-            let group = (K::EXTENSION.history_group)(&search.key_prefix).unwrap_or_default();
+            let group = K::group(&search.key_prefix).unwrap_or_default();
             let account = K::account(&search.key_prefix).unwrap_or_default();
             let may_answer = search.allows_incomplete || indexes.is_complete(group, account, search.index);
             let prefix = entries_prefix(group, account, search.index);
@@ -79,7 +79,7 @@ impl<K: KeyedValue> Shard<K> {
                     }
                 };
                 let group = match &of {
-                    KeySet::Prefix(prefix) => (K::EXTENSION.history_group)(prefix),
+                    KeySet::Prefix(prefix) => K::group(prefix),
                     KeySet::Edition { group, .. } => Some(group.as_str()),
                 };
                 let with_value = |key: String| live_record(&key).map(|record| record.value.clone()).map(|it| (key, it));

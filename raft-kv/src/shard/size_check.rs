@@ -27,7 +27,7 @@ impl SizeCheck {
     /// Panics if the next value cannot be stored. Like a panic in the value's own code, this fails only one command.
     pub(super) fn assert_storable<K: KeyedValue>(&self, context: &Context<'_>, next: &Next<K>) {
         let Next::Set(value) = next else { return };
-        let is_checked = !K::EXTENSION.is_built_in && EntryRules::of(context).checks_sizes;
+        let is_checked = !K::IS_BUILT_IN && EntryRules::of(context).checks_sizes;
         if !is_checked || !*self.has_sizes.get_or_init(Self::has_sizes::<K>) {
             return;
         }

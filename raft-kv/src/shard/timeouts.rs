@@ -10,7 +10,7 @@ use super::message::{DueKey, Ticked, clamp_limit};
 use super::results::{Results, read_outcome};
 use super::version::written_version;
 use crate::hash::KeyHash;
-use crate::keyed_value::{KeyResult, KeyedValue, Outcome};
+use crate::keyed_value::{KeyResult, KeyedValue, Outcome, recording};
 
 /// A tick looks at this many due keys to find those of other groups. Commands wait meanwhile.
 const MAX_SEARCHED_DUE_KEYS: usize = 10_000;
@@ -27,10 +27,10 @@ impl<K: KeyedValue> Shard<K> {
         (due.by_ref().take(clamp_limit(limit)).collect(), due.next().is_some())
     }
 
-    /// Like [`Self::due_keys`], for the keys outside these `history_group`s.
+    /// Like [`Self::due_keys`], for the keys outside these groups.
     pub(super) fn due_keys_outside(&self, now: LogTime, groups: &BTreeSet<String>, limit: u32) -> DueKeys<K> {
         let (Some(range), keys) = (self.served(), self.keys()) else { return (Vec::new(), false) };
-        let is_outside = |key: &str| (K::EXTENSION.history_group)(key).is_none_or(|group| !groups.contains(group));
+        let is_outside = |key: &str| K::group(key).is_none_or(|group| !groups.contains(group));
         let due = keys.due_keys(now, range).take(MAX_SEARCHED_DUE_KEYS).filter(|key| is_outside(key.as_str()));
         let mut due = due.map(|key| DueKey { key: key.as_str().to_owned(), command: None });
         (due.by_ref().take(clamp_limit(limit)).collect(), due.next().is_some())
@@ -59,7 +59,7 @@ impl<K: KeyedValue> Shard<K> {
     /// second away, or much more if many keys have expired together. Returns whether the key had expired.
     pub(super) fn remove_if_expired(&mut self, context: &Context<'_>, hash: KeyHash, key: &str) -> bool {
         let now = context.log_time();
-        let has_expired = K::EXTENSION.expires_since.is_some_and(|since| written_version(context) >= since)
+        let has_expired = K::EXPIRY.is_some_and(|expiry| written_version(context) >= expiry.first_version())
             && self.cells.has_due(now)
             && self.cells.get(hash, key).is_some_and(|record| record.has_expired(|| now));
         if has_expired {
@@ -97,10 +97,10 @@ impl<K: KeyedValue> Shard<K> {
                 Outcome { next, load, ran, reply: () }
             } else if let Some(command) = command {
                 let Outcome { next, load, ran, .. } =
-                    (K::EXTENSION.recorded_command)(&with_table, Some(value), &key, command, recorder);
+                    recording::<K>().command(&with_table, Some(value), &key, command, recorder);
                 Outcome { next, load, ran, reply: () }
             } else {
-                (K::EXTENSION.recorded_timeout)(&with_table, value, &key, recorder)
+                recording::<K>().timeout(&with_table, value, &key, recorder)
             };
             self.rows.assert_present(&with_table, hash, Some(value), &outcome.next);
             self.size_check.assert_storable(context, &outcome.next);

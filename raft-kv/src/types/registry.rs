@@ -14,7 +14,7 @@ use rafted_value::{Context, Forms};
 use crate::error::check_name;
 use crate::forms::SHARD;
 use crate::hash::KeyHash;
-use crate::keyed_value::KeyedValue;
+use crate::keyed_value::{KeyedValue, find_conflict};
 use crate::keyspaces::Keyspaces;
 use crate::keyspaces::shard_load::Sample;
 use crate::policy::Policy;
@@ -72,7 +72,8 @@ pub(crate) trait KeyedType: Send + Sync {
     fn memory(&self, replica: &LocalReplica) -> Option<ShardMemory>;
     /// Returns a handle for sending requests to the shards of this type.
     fn shards(&self, fleet: Fleet) -> Box<dyn ShardGroups>;
-    /// Returns the backup operations; `None` for a built-in type, whose values may depend on data outside the keyspace.
+    /// Returns the backup operations; `None` for a built-in type, whose values may depend on data outside the keyspace,
+    /// and for a type with further rows, which the pages omit.
     fn pages(&self) -> Option<Box<dyn SavedPages>>;
 }
 
@@ -187,6 +188,9 @@ pub(crate) const SHARD_TYPE_PREFIX: &str = "kv.shard.";
 impl<K: KeyedValue> KeyedType for Typed<K> {
     fn register(&self, builder: FleetBuilder, hold: &Hold) -> Result<FleetBuilder, FleetError> {
         check_name(K::NAME).map_err(|error| FleetError::Setting(error.to_string()))?;
+        if let Some(conflict) = find_conflict::<K>() {
+            return Err(FleetError::Setting(format!("the keyed type {:?} {conflict}", K::NAME)));
+        }
         (self.register)(builder, &format!("{SHARD_TYPE_PREFIX}{}", K::NAME), hold)
     }
 
@@ -268,7 +272,7 @@ impl<K: KeyedValue> KeyedType for Typed<K> {
         }
         let hold = hold.clone();
         Some(Box::pin(async move {
-            if K::EXTENSION.expires_since.is_some() || !hold.is_on().await {
+            if K::EXPIRY.is_some() || !hold.is_on().await {
                 shard.run_timeouts().await;
             } else if needs_cleaning || is_behind {
                 drop(shard.propose_tick(0).await);
@@ -281,7 +285,11 @@ impl<K: KeyedValue> KeyedType for Typed<K> {
     }
 
     fn pages(&self) -> Option<Box<dyn SavedPages>> {
-        if const { K::EXTENSION.is_built_in } { None } else { Some(Box::new(PagesOf::<K>(PhantomData))) }
+        if const { K::IS_BUILT_IN } || K::FURTHER_ROWS.is_some() {
+            None
+        } else {
+            Some(Box::new(PagesOf::<K>(PhantomData)))
+        }
     }
 
     fn shards(&self, fleet: Fleet) -> Box<dyn ShardGroups> {

@@ -10,6 +10,7 @@ mod clients;
 mod clocks;
 mod copying;
 mod example;
+mod features;
 mod format;
 mod hooks;
 mod many;

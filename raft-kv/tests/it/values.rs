@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use raft_kv::{Decided, Deciding, KeyedValue, Next, OlderForm, OlderForms, Outcome, written_version};
-use raft_kv::{Extension, Recorder, Term, TermChange, Terms};
+use raft_kv::{Recorder, Recording, Term, TermChange, Terms};
 use rafted_value::{Context, LogTime};
 
 rafted_value::messages! {
@@ -65,21 +65,20 @@ rafted_value::messages! {
     pub struct IndexedList(List);
 }
 
-impl IndexedList {
-    fn group(key: &str) -> Option<&str> {
-        key.split('/').nth(1).filter(|group| *group == INDEXED)
-    }
+struct Features;
 
+impl Recording<IndexedList> for Features {
     /// `Until` reports no terms, so it leaves its list unindexed.
-    fn indexed_command(
+    fn command(
+        &self,
         _: &Context<'_>,
-        current: Option<&Self>,
+        current: Option<&IndexedList>,
         key: &str,
         command: ListCommand,
         recorder: &mut Recorder,
-    ) -> Outcome<Self, u64> {
-        let has_terms = Self::group(key).is_some() && !matches!(command, ListCommand::Until(_));
-        let outcome = Self::command(current, key, command);
+    ) -> Outcome<IndexedList, u64> {
+        let has_terms = IndexedList::group(key).is_some() && !matches!(command, ListCommand::Until(_));
+        let outcome = IndexedList::command(current, key, command);
         if has_terms && let Next::Set(list) = &outcome.next {
             recorder.terms = TermChange::Set(terms_of(&list.0.items));
         }
@@ -91,8 +90,7 @@ impl KeyedValue for IndexedList {
     const NAME: &'static str = "indexed-list";
     const RUNS_ON_LEADER: bool = false;
     const PARKS: bool = true;
-    const EXTENSION: Extension<Self> =
-        Extension { history_group: Self::group, recorded_command: Self::indexed_command, ..Extension::NONE };
+    const RECORDING: Option<&'static dyn Recording<Self>> = Some(&Features);
     type Command = ListCommand;
     type Reply = u64;
     type Query = ();
@@ -110,6 +108,10 @@ impl KeyedValue for IndexedList {
 
     fn account(key: &str) -> Option<&str> {
         List::account(key)
+    }
+
+    fn group(key: &str) -> Option<&str> {
+        key.split('/').nth(1).filter(|group| *group == INDEXED)
     }
 }
 

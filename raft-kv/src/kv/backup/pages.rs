@@ -133,7 +133,8 @@ impl Kv {
 
     fn pages_of(&self, type_name: &str) -> Result<Box<dyn SavedPages>, String> {
         let pages = self.keyed(type_name).map_err(|error| error.to_string())?.pages();
-        pages.ok_or_else(|| format!("the type {type_name} is built in: use the backup of the crate that defines it"))
+        pages
+            .ok_or_else(|| format!("the type {type_name} is built in, or has further rows: use its crate's own backup"))
     }
 }
 

@@ -77,7 +77,7 @@ impl<K: KeyedValue> Keyspace<K> {
 
     /// A block is never converted for an older program. Nor are its replies, which a user's type could change.
     fn may_send_blocks(&self) -> bool {
-        K::EXTENSION.is_built_in && K::version_in(self.dispatcher.forms()) == K::VERSION
+        K::IS_BUILT_IN && K::version_in(self.dispatcher.forms()) == K::VERSION
     }
 
     /// Returns the results with their positions. A command without a result has not run, and must be sent alone.

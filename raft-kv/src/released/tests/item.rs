@@ -3,7 +3,8 @@
 use rafted_value::{Context, LogTime};
 
 use crate::{
-    Collection, Extension, History, HistoryEntry, KeyedValue, Label, Next, Outcome, Recorder, RowChanges, Rows,
+    Collection, Expiry, FurtherRows, HistoryEntry, HistoryReader, KeyedValue, Label, Next, Outcome, Recorder,
+    Recording, RequestRules, RowChanges, RowRole, Rows,
 };
 
 rafted_value::messages! {
@@ -81,28 +82,17 @@ fn record(next: &Next<Item>, recorder: &mut Recorder) {
 impl KeyedValue for Item {
     const NAME: &'static str = "item";
     const PARKS: bool = true;
-    const EXTENSION: Extension<Self> = Extension {
-        is_failure: Self::is_failure,
-        side_rows: Self::side_rows,
-        side_rows_mut: Self::side_rows_mut,
-        draft_rows: Self::draft_rows,
-        draft_rows_mut: Self::draft_rows_mut,
-        history_group: Self::history_group,
-        recorded_command: Self::recorded_command,
-        recorded_timeout: Self::recorded_timeout,
-        removal_entry: Self::removal_entry,
-        read_history: Self::read_history,
-        label: Self::label,
-        expires_since: Some(1),
-        ..Extension::NONE
-    };
+    const EXPIRY: Option<&'static dyn Expiry<Self>> = Some(&Features);
+    const RECORDING: Option<&'static dyn Recording<Self>> = Some(&Features);
+    const REQUESTS: &'static dyn RequestRules<Self> = &Features;
+    const FURTHER_ROWS: Option<&'static dyn FurtherRows<Self>> = Some(&Features);
     type Command = Change;
     type Reply = String;
     type Query = ();
     type Answer = String;
 
     fn command(_: Option<&Self>, _: &str, _: Change) -> Outcome<Self, String> {
-        unreachable!("shards call `recorded_command`")
+        unreachable!("shards call `Recording::command`")
     }
 
     fn query(&self, _: &str, (): ()) -> String {
@@ -129,49 +119,59 @@ impl KeyedValue for Item {
         Some(&mut self.rows)
     }
 
-    fn deadline(&self) -> Option<LogTime> {
-        self.due.map(LogTime::from_millis)
-    }
-
     fn account(key: &str) -> Option<&str> {
         key.get(..1)
     }
-}
 
-impl Item {
-    fn is_failure(reply: &String) -> bool {
-        reply == "failed"
-    }
-
-    fn side_rows(&self) -> Option<&Rows> {
-        Some(&self.side)
-    }
-
-    fn side_rows_mut(&mut self) -> Option<&mut Rows> {
-        Some(&mut self.side)
-    }
-
-    fn draft_rows(&self) -> Option<&Rows> {
-        self.draft.as_ref()
-    }
-
-    fn draft_rows_mut(&mut self) -> Option<&mut Rows> {
-        self.draft.as_mut()
-    }
-
-    fn history_group(key: &str) -> Option<&str> {
+    fn group(key: &str) -> Option<&str> {
         key.get(..1)
     }
 
-    fn recorded_command(
+    fn label(&self) -> Label {
+        Label::new(self.size() % 2, 0, self.due.is_some())
+    }
+}
+
+struct Features;
+
+impl Expiry<Item> for Features {
+    fn deadline(&self, value: &Item) -> Option<LogTime> {
+        value.due.map(LogTime::from_millis)
+    }
+
+    fn first_version(&self) -> u32 {
+        1
+    }
+}
+
+impl RequestRules<Item> for Features {
+    fn is_failure(&self, reply: &String) -> bool {
+        reply == "failed"
+    }
+}
+
+impl FurtherRows<Item> for Features {
+    fn list<'a>(&self, item: &'a Item) -> Vec<(RowRole, &'a Rows)> {
+        item.draft.iter().map(|draft| (RowRole::Draft, draft)).chain([(RowRole::Side, &item.side)]).collect()
+    }
+
+    fn visit_mut(&self, item: &mut Item, visit: &mut dyn FnMut(RowRole, &mut Rows)) {
+        item.draft.iter_mut().for_each(|draft| visit(RowRole::Draft, draft));
+        visit(RowRole::Side, &mut item.side);
+    }
+}
+
+impl Recording<Item> for Features {
+    fn command(
+        &self,
         context: &Context<'_>,
-        current: Option<&Self>,
+        current: Option<&Item>,
         key: &str,
         change: Change,
         recorder: &mut Recorder,
-    ) -> Outcome<Self, String> {
+    ) -> Outcome<Item, String> {
         recorder.erases = change == Change::Erase;
-        let outcome = Self::run(context, current, key, change);
+        let outcome = Item::run(context, current, key, change);
         if !recorder.erases {
             record(&outcome.next, recorder);
         }
@@ -179,13 +179,13 @@ impl Item {
     }
 
     /// The text selects the result. Not every result removes the value, so that the logs reach each case.
-    fn recorded_timeout(context: &Context<'_>, item: &Self, key: &str, recorder: &mut Recorder) -> Outcome<Self, ()> {
+    fn timeout(&self, context: &Context<'_>, item: &Item, key: &str, recorder: &mut Recorder) -> Outcome<Item, ()> {
         let outcome = match item.text.as_str() {
             "panic" => std::panic::resume_unwind(Box::new("planned")),
             "keep" => Outcome::keep(()),
             "refuse" => Outcome::refuse(()),
             "again" => {
-                let mut next = Self { text: "woken".into(), due: None, ..item.clone() };
+                let mut next = Item { text: "woken".into(), due: None, ..item.clone() };
                 toggle(context, key, &mut next.rows, 7);
                 Outcome::set(next, ()).with_load(2)
             }
@@ -195,24 +195,20 @@ impl Item {
         outcome
     }
 
-    fn removal_entry(&self, _: &Context<'_>, _: &str) -> Option<HistoryEntry> {
+    fn removal_entry(&self, _: &Context<'_>, _: &Item, _: &str) -> Option<HistoryEntry> {
         Some(HistoryEntry { bytes: b"removed with its prefix,".into(), weight: 10 })
     }
 
-    fn read_history(
+    fn read(
+        &self,
         context: &Context<'_>,
-        _: LogTime,
-        _: Option<&Self>,
+        (_, since): (LogTime, Option<LogTime>),
+        _: Option<&Item>,
         key: &str,
-        since: Option<LogTime>,
         _: &[u8],
     ) -> Vec<u8> {
         let Some(since) = since else { return Vec::new() };
-        let history = History::open(context.table().unwrap(), (&key[..1], key), since);
+        let history = HistoryReader::open(context.table().unwrap(), (&key[..1], key), since);
         history.entries(0, u64::MAX).flat_map(|(_, entry)| entry.bytes).collect()
-    }
-
-    fn label(&self) -> Label {
-        Label::new(self.size() % 2, 0, self.due.is_some())
     }
 }

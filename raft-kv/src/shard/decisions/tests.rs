@@ -68,12 +68,14 @@ impl KeyedValue for Count {
     const NAME: &'static str = "count";
     const DECIDES: bool = true;
     const PARKS: bool = true;
-    const EXTENSION: crate::Extension<Self> =
-        crate::Extension { history_group: |key| Some(key.split_once('/')?.0), ..crate::Extension::NONE };
     type Command = CountCommand;
     type Reply = u64;
     type Query = ();
     type Answer = u64;
+
+    fn group(key: &str) -> Option<&str> {
+        Some(key.split_once('/')?.0)
+    }
 
     fn rows(&self) -> Option<&Rows> {
         Some(&self.rows)

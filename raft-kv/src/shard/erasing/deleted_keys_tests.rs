@@ -4,7 +4,7 @@ use rafted_value::{Context, LogTime, Value as _, decode, encode_to_vec};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use crate::hash::HashRange;
-use crate::keyed_value::{Extension, KeyedValue, Outcome};
+use crate::keyed_value::{Expiry, KeyedValue, Outcome, RequestRules};
 use crate::rows::batch::RowBatch;
 use crate::shard::{
     KEPT_FOR, Once, Precondition, RequestCursor, Run, Shard, ShardAnswer, ShardCommand, ShardId, ShardQuery,
@@ -18,8 +18,8 @@ rafted_value::messages! { struct Expiring { at: u64 } }
 impl KeyedValue for Expiring {
     const NAME: &'static str = "expiring";
     const PARKS: bool = true;
-    const EXTENSION: Extension<Self> =
-        Extension { expires_since: Some(0), hides_deleted_keys: true, ..Extension::NONE };
+    const EXPIRY: Option<&'static dyn Expiry<Self>> = Some(&Features);
+    const REQUESTS: &'static dyn RequestRules<Self> = &Features;
     /// The time at which the new value expires. `None` deletes the value.
     type Command = Option<u64>;
     /// Whether there was a value.
@@ -32,13 +32,23 @@ impl KeyedValue for Expiring {
     }
 
     fn query(&self, _: &str, (): ()) {}
+}
 
-    fn deadline(&self) -> Option<LogTime> {
-        Some(LogTime::from_millis(self.at))
+struct Features;
+
+impl Expiry<Expiring> for Features {
+    fn deadline(&self, value: &Expiring) -> Option<LogTime> {
+        Some(LogTime::from_millis(value.at))
     }
 
-    fn timeout(_: &Context<'_>, _: &Self, _: &str) -> Outcome<Self, ()> {
-        Outcome::remove(())
+    fn first_version(&self) -> u32 {
+        0
+    }
+}
+
+impl RequestRules<Expiring> for Features {
+    fn hides_deleted_keys(&self) -> bool {
+        true
     }
 }
 

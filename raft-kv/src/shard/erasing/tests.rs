@@ -3,7 +3,8 @@
 use rafted_value::{Context, LogTime, Value as _};
 
 use crate::hash::HashRange;
-use crate::keyed_value::{Extension, KeyedValue, Outcome};
+use crate::history::Recorder;
+use crate::keyed_value::{KeyedValue, Outcome, Recording};
 use crate::rows::batch::RowBatch;
 use crate::shard::requests::KEPT_FOR;
 use crate::shard::{
@@ -23,23 +24,33 @@ impl KeyedValue for Erasable {
     type Query = ();
     type Answer = ();
 
-    const EXTENSION: Extension<Self> = Extension {
-        recorded_command: |_, _, _, action, recorder| {
-            match action {
-                Action::Erase => recorder.erases = true,
-                Action::UndoAfter(time) => recorder.undoes_after = Some(LogTime::from_millis(time)),
-                Action::Remove | Action::Set => {}
-            }
-            if matches!(action, Action::Remove | Action::Erase) { Outcome::remove(()) } else { Outcome::set(Self, ()) }
-        },
-        ..Extension::NONE
-    };
+    const RECORDING: Option<&'static dyn Recording<Self>> = Some(&Features);
 
     fn command(_: Option<&Self>, _: &str, _: Action) -> Outcome<Self, ()> {
-        unreachable!("the extension runs the commands")
+        unreachable!("`Recording` runs the commands")
     }
 
     fn query(&self, _: &str, (): ()) {}
+}
+
+struct Features;
+
+impl Recording<Erasable> for Features {
+    fn command(
+        &self,
+        _: &Context<'_>,
+        _: Option<&Erasable>,
+        _: &str,
+        action: Action,
+        recorder: &mut Recorder,
+    ) -> Outcome<Erasable, ()> {
+        match action {
+            Action::Erase => recorder.erases = true,
+            Action::UndoAfter(time) => recorder.undoes_after = Some(LogTime::from_millis(time)),
+            Action::Remove | Action::Set => {}
+        }
+        if matches!(action, Action::Remove | Action::Erase) { Outcome::remove(()) } else { Outcome::set(Erasable, ()) }
+    }
 }
 
 struct World {

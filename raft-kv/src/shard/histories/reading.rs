@@ -28,7 +28,7 @@ pub(crate) fn changed_keys<K: KeyedValue>(
     from: Vec<u8>,
     limit: usize,
 ) -> (Vec<String>, Option<Vec<u8>>) {
-    let (group, first) = ((K::EXTENSION.history_group)(prefix).map(layout::group_id), first_version_after(time));
+    let (group, first) = (K::group(prefix).map(layout::group_id), first_version_after(time));
     let (mut keys, mut from, end) = (Vec::new(), from.max(vec![Space::History as u8]), Space::History.range(served).1);
     let is_indexed = indexed_after.is_some_and(|version| version < first);
     let section = group.filter(|_| is_indexed).and_then(|group| Section::of_key::<K>(prefix, group));

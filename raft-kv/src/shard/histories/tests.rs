@@ -3,8 +3,8 @@
 use rafted_value::{Context, LogTime, Value as _, decode, encode};
 
 use crate::hash::{HashRange, KeyHash};
-use crate::history::HistoryEntry;
-use crate::keyed_value::{Extension, KeyedValue, Outcome};
+use crate::history::{HistoryEntry, Recorder};
+use crate::keyed_value::{KeyedValue, Outcome, Recording};
 use crate::rows::layout::BY_ACCOUNT;
 use crate::shard::{
     HistoryAnswer, HistoryQuery, KeepHistory, Precondition, Run, Shard, ShardAnswer, ShardCommand, ShardId, ShardQuery,
@@ -21,15 +21,11 @@ impl KeyedValue for Flag {
     type Query = ();
     type Answer = ();
 
-    const EXTENSION: Extension<Self> = Extension {
-        history_group: |_| Some("flags"),
-        recorded_command: |_, current, key, (), recorder| {
-            recorder.entry = Some(HistoryEntry { bytes: Vec::new(), weight: 1 });
-            <Self as KeyedValue>::command(current, key, ())
-        },
-        read_history: |_, now, _, _, _, _| now.as_millis().to_be_bytes().to_vec(),
-        ..Extension::NONE
-    };
+    const RECORDING: Option<&'static dyn Recording<Self>> = Some(&Features);
+
+    fn group(_: &str) -> Option<&str> {
+        Some("flags")
+    }
 
     fn command(_: Option<&Self>, _: &str, (): ()) -> Outcome<Self, ()> {
         Outcome::set(Self {}, ())
@@ -39,6 +35,33 @@ impl KeyedValue for Flag {
 
     fn account(key: &str) -> Option<&str> {
         key.split_once('/').map(|(account, _)| account)
+    }
+}
+
+struct Features;
+
+impl Recording<Flag> for Features {
+    fn command(
+        &self,
+        _: &Context<'_>,
+        current: Option<&Flag>,
+        key: &str,
+        (): (),
+        recorder: &mut Recorder,
+    ) -> Outcome<Flag, ()> {
+        recorder.entry = Some(HistoryEntry { bytes: Vec::new(), weight: 1 });
+        <Flag as KeyedValue>::command(current, key, ())
+    }
+
+    fn read(
+        &self,
+        _: &Context<'_>,
+        (now, _): (LogTime, Option<LogTime>),
+        _: Option<&Flag>,
+        _: &str,
+        _: &[u8],
+    ) -> Vec<u8> {
+        now.as_millis().to_be_bytes().to_vec()
     }
 }
 

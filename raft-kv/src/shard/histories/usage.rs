@@ -33,7 +33,7 @@ pub(crate) fn usage<K: KeyedValue>(table: &Table, served: HashRange, mut at: Usa
             at = UsagePosition { key: prefix.to_vec(), below: after_prefix(prefix), ..UsagePosition::default() };
         }
         let key = String::from_utf8_lossy(split_first_part(&first_part).0);
-        let names = [K::account(&key), (K::EXTENSION.history_group)(&key)];
+        let names = [K::account(&key), K::group(&key)];
         *totals.entry(names.map(|name| name.unwrap_or_default().to_owned()).into()).or_default() +=
             measure_key(table, &mut at, &mut left);
     };

@@ -8,9 +8,10 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::hash::{HashRange, KeyHash};
+use crate::history::Recorder;
 use crate::index::layout::{entries_prefix, key_of_terms, split_entry};
 use crate::index::{IndexGroup, KeyTerms, Term, TermChange, Terms};
-use crate::keyed_value::{Extension, KeyedValue, Outcome};
+use crate::keyed_value::{KeyedValue, Outcome, Recording};
 use crate::rows::batch::RowBatch;
 use crate::shard::{
     Cursor, Frozen, Import, Precondition, Run, Shard, ShardAnswer, ShardCommand, ShardId, ShardQuery, ShardReply, Step,
@@ -32,15 +33,7 @@ rafted_value::messages! {
 impl KeyedValue for Tagged {
     const NAME: &'static str = "tagged";
     const PARKS: bool = true;
-    const EXTENSION: Extension<Self> = Extension {
-        history_group: |key| key.get(1..2),
-        recorded_command: |_, current, key, edit, recorder| {
-            recorder.terms = report(&edit);
-            <Self as KeyedValue>::command(current, key, edit)
-        },
-        on_unindexed: |_| WAKES.set(WAKES.get() + 1),
-        ..Extension::NONE
-    };
+    const RECORDING: Option<&'static dyn Recording<Self>> = Some(&Features);
     type Command = Edit;
     type Reply = ();
     type Query = ();
@@ -56,8 +49,32 @@ impl KeyedValue for Tagged {
 
     fn query(&self, _: &str, (): ()) {}
 
+    fn group(key: &str) -> Option<&str> {
+        key.get(1..2)
+    }
+
     fn account(key: &str) -> Option<&str> {
         key.get(..1)
+    }
+}
+
+struct Features;
+
+impl Recording<Tagged> for Features {
+    fn command(
+        &self,
+        _: &Context<'_>,
+        current: Option<&Tagged>,
+        key: &str,
+        edit: Edit,
+        recorder: &mut Recorder,
+    ) -> Outcome<Tagged, ()> {
+        recorder.terms = report(&edit);
+        <Tagged as KeyedValue>::command(current, key, edit)
+    }
+
+    fn on_unindexed(&self, _: &Context<'_>) {
+        WAKES.set(WAKES.get() + 1);
     }
 }
 

@@ -176,7 +176,7 @@ pub(super) fn store<K: KeyedValue>(
     };
     let deadline = record.value.deadline().filter(|time| time.as_millis() < u64::MAX);
     let (size, schema) = (u32::try_from(bytes.len()).ok()?, u16::try_from(schema).ok()?);
-    let (label, has_work) = (record.label(), (K::EXTENSION.stays_in_memory)(&record.value));
+    let (label, has_work) = (record.label(), K::stays_in_memory(&record.value));
     let summary = Summary { version: record.version, weight: record.weight(), deadline, label, has_work, size, schema };
     let before = match record.stored {
         Stored::Unknown if is_new => None,

@@ -38,7 +38,7 @@ pub(crate) struct KeyFacts {
     pub(crate) version: u64,
     pub(crate) generation: u64,
     pub(crate) deadline: Option<LogTime>,
-    /// The result of `Extension::stays_in_memory`.
+    /// The result of `KeyedValue::stays_in_memory`.
     pub(crate) has_work: bool,
 }
 
@@ -96,7 +96,7 @@ impl<'t, K: KeyedValue> KeyReader<'t, K> {
 
     /// Returns the record of a key, unless it has expired by the time that a query sees.
     pub(crate) fn live_record(&self, context: &Context<'_>, key: &str) -> Option<Arc<Record<K>>> {
-        self.record(key).filter(|record| !record.has_expired(|| (K::EXTENSION.query_time)(context)))
+        self.record(key).filter(|record| !record.has_expired(|| K::REMOTE_QUERIES.time(context)))
     }
 
     /// Returns the version and the deadline of a key, without decoding a parked value.
@@ -110,7 +110,7 @@ impl<'t, K: KeyedValue> KeyReader<'t, K> {
     /// Returns the version of a key, unless it has expired by `now`.
     pub(crate) fn live_version(&self, key: &str, now: LogTime) -> Option<u64> {
         let (version, deadline) = self.version_and_deadline(key)?;
-        (K::EXTENSION.expires_since.is_none() || deadline.is_none_or(|deadline| deadline > now)).then_some(version)
+        (K::EXPIRY.is_none() || deadline.is_none_or(|deadline| deadline > now)).then_some(version)
     }
 
     /// Returns the records in the key's cell, as they would be after its clients woke.
@@ -171,7 +171,7 @@ impl<'t, K: KeyedValue> KeyReader<'t, K> {
                 Found::Known(record) => {
                     let record = record?;
                     let (version, generation) = (record.version, record.label().generation);
-                    let has_work = (K::EXTENSION.stays_in_memory)(&record.value);
+                    let has_work = K::stays_in_memory(&record.value);
                     return Some(KeyFacts { version, generation, deadline: record.value.deadline(), has_work });
                 }
             },
@@ -189,7 +189,7 @@ impl<'t, K: KeyedValue> KeyReader<'t, K> {
         now: Option<LogTime>,
     ) -> impl Iterator<Item = Key> + use<'a, 't, K> {
         let has_due = |now| self.cells.has_due(now) || self.parked_due(now, range).next().is_some();
-        let expired_by = now.filter(|now| K::EXTENSION.expires_since.is_some() && has_due(*now));
+        let expired_by = now.filter(|now| K::EXPIRY.is_some() && has_due(*now));
         let is_live = move |key: &Key| expired_by.is_none_or(|now| self.live_version(key.as_str(), now).is_some());
         self.cells
             .list(range, prefix, after, now)

@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::keyed_value::{Extension, Label, Outcome};
+use crate::keyed_value::{Expiry, Label, Outcome};
 use crate::shard::{
     ChangesSince, Cursor, Frozen, Once, Precondition, PrefixScan, Run, Shard, ShardAnswer, ShardCommand, ShardId,
     ShardQuery, ShardReply, Step, StepTaken, Tally, Transfer,
@@ -24,12 +24,7 @@ rafted_value::messages! {
 impl KeyedValue for Item {
     const NAME: &'static str = "item";
     const PARKS: bool = true;
-    const EXTENSION: Extension<Self> = Extension {
-        label: Self::label,
-        parks_with_work: |item| item.bytes.len() > 1,
-        expires_since: Some(0),
-        ..Extension::NONE
-    };
+    const EXPIRY: Option<&'static dyn Expiry<Self>> = Some(&Features);
     /// The next value. The reply is the previous one.
     type Command = Option<Self>;
     type Reply = Option<Self>;
@@ -48,14 +43,6 @@ impl KeyedValue for Item {
         self.bytes.len() as u64
     }
 
-    fn deadline(&self) -> Option<LogTime> {
-        self.until.map(LogTime::from_millis)
-    }
-
-    fn timeout(_: &Context<'_>, _: &Self, _: &str) -> Outcome<Self, ()> {
-        Outcome::remove(())
-    }
-
     fn has_work(&self) -> bool {
         self.is_working
     }
@@ -63,11 +50,25 @@ impl KeyedValue for Item {
     fn account(key: &str) -> Option<&str> {
         key.get(..1)
     }
-}
 
-impl Item {
+    fn parks_with_work(&self) -> bool {
+        self.bytes.len() > 1
+    }
+
     fn label(&self) -> Label {
         Label::new(self.size() % 2, 0, self.until.is_some())
+    }
+}
+
+struct Features;
+
+impl Expiry<Item> for Features {
+    fn deadline(&self, value: &Item) -> Option<LogTime> {
+        value.until.map(LogTime::from_millis)
+    }
+
+    fn first_version(&self) -> u32 {
+        0
     }
 }
 

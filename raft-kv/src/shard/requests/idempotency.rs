@@ -499,7 +499,7 @@ impl KeptReply {
             },
             Self::Refusal { kind, bytes } => {
                 let whole = if bytes.is_empty() { None } else { replies::read::<K>(&bytes) };
-                match whole.or_else(|| (K::EXTENSION.requests.refusal_of_kind)(kind)) {
+                match whole.or_else(|| K::REQUESTS.refusal_of_kind(kind)) {
                     Some(reply) => ShardReply::Ran(VersionedReply { reply, version: None, repeated: true }),
                     // Only a newer program knows this kind, so the outcome is unknown here.
                     None => ShardReply::Refused(Refused::SerialTooOld),

@@ -126,7 +126,7 @@ impl ReceiptRows {
             always_checks_erasure: entry.erases_fully,
             has_window_rows: entry.has_window_rows,
             drops_finished: entry.drops_finished_serials,
-            is_numbered: K::EXTENSION.requests.is_numbered,
+            is_numbered: |client| K::REQUESTS.is_numbered(client),
             has_unnumbered_clients: entry.has_unnumbered_clients,
             ..Rules::new(retention, entry.has_receipts)
         }

@@ -17,7 +17,7 @@ pub(super) fn write<K: KeyedValue, R: Wire>(context: &Context<'_>, reply: &R) ->
         Some(part) => part.write_lossy(schema.max(oldest), reply).ok()?,
         None => encode_to_vec(reply).ok()?,
     };
-    let has_header = !K::EXTENSION.is_built_in
+    let has_header = !K::IS_BUILT_IN
         && (schema > FIRST_VERSION || unmark_reply(&bytes).is_some())
         && (schema > oldest || EntryRules::of(context).marks_replies);
     Some(if has_header { mark_reply(schema, &bytes).into() } else { bytes.into() })

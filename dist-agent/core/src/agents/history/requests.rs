@@ -41,7 +41,7 @@ impl Agents {
         if module != ALL_MODULES && !has_setting {
             self.check_module(module)?;
         }
-        Ok(self.inner.keyspace.keep_history(module, keep.as_millis() as u64, timeout).await?)
+        Ok(self.inner.keyspace.keep_history(module, keep).timeout(timeout).await?)
     }
 
     /// Returns the settings of [`Agents::keep_history`], sorted by module.

@@ -1,6 +1,6 @@
 //! Reads the entries of an agent's history, and rebuilds its earlier states from them.
 
-use raft_kv::{History, HistoryEntry, time_of_version};
+use raft_kv::{HistoryEntry, HistoryReader, time_of_version};
 use rafted_value::{Context, LogTime, Table, decode};
 
 use crate::stored::history::{Before, Cause, Entry};
@@ -9,7 +9,7 @@ use crate::stored::patch::{self, MAX_PATCHED_BYTES};
 
 /// The entries of one agent, in one incarnation of its quota.
 pub(crate) struct Entries<'a> {
-    history: History<'a>,
+    history: HistoryReader<'a>,
     table: &'a Table,
     incarnation: u64,
 }
@@ -18,7 +18,7 @@ impl<'a> Entries<'a> {
     pub(crate) fn open(context: &Context<'a>, key: &str, incarnation: u64, earliest: LogTime) -> Option<Self> {
         let table = context.table()?;
         Some(Self {
-            history: History::open(table, (AgentCell::history_group(key)?, key), earliest),
+            history: HistoryReader::open(table, (AgentCell::history_group(key)?, key), earliest),
             table,
             incarnation,
         })

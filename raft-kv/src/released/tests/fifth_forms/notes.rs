@@ -12,7 +12,7 @@ macro_rules! program {
 
             use super::Edit;
             use crate::released::tests::item::toggle;
-            use crate::{Extension, HistoryEntry, KeyedValue, Outcome, Rows};
+            use crate::{HistoryEntry, KeyedValue, Outcome, Recorder, Recording, Rows};
 
             rafted_value::messages! {
                 #[derive(Default)]
@@ -25,14 +25,8 @@ macro_rules! program {
                 crate::versions!();
                 const NAME: &'static str = "note";
                 const PARKS: bool = true;
-                const EXTENSION: Extension<Self> = Extension {
-                    history_group: |key| key.get(1..2),
-                    recorded_command: |context, current, key, edit, recorder| {
-                        recorder.entry = recorder.earliest.map(|_| HistoryEntry { bytes: b"e".into(), weight: 1 });
-                        Self::command_in(context, current, key, edit)
-                    },
-                    ..Extension::NONE
-                };
+                const RUNS_ON_LEADER: bool = false;
+                const RECORDING: Option<&'static dyn Recording<Self>> = Some(&Features);
                 type Command = Edit;
                 type Reply = Edited;
                 type Query = ();
@@ -68,6 +62,10 @@ macro_rules! program {
                     unreachable!("shards call `query_in`")
                 }
 
+                fn group(key: &str) -> Option<&str> {
+                    key.get(1..2)
+                }
+
                 fn size(&self) -> u64 {
                     self.text.len() as u64
                 }
@@ -82,6 +80,22 @@ macro_rules! program {
 
                 fn account(key: &str) -> Option<&str> {
                     key.get(..1)
+                }
+            }
+
+            struct Features;
+
+            impl Recording<Note> for Features {
+                fn command(
+                    &self,
+                    context: &Context<'_>,
+                    current: Option<&Note>,
+                    key: &str,
+                    edit: Edit,
+                    recorder: &mut Recorder,
+                ) -> Outcome<Note, Edited> {
+                    recorder.entry = recorder.earliest.map(|_| HistoryEntry { bytes: b"e".into(), weight: 1 });
+                    Note::command_in(context, current, key, edit)
                 }
             }
         }

@@ -4,7 +4,7 @@ use rafted_value::{Context, Forms, Value as _};
 
 use super::*;
 use crate::hash::HashRange;
-use crate::keyed_value::{Extension, KeyedValue, Outcome};
+use crate::keyed_value::{KeyedValue, Outcome, RequestRules};
 use crate::shard::requests::KeyRequests;
 use crate::shard::{Precondition, Remembered, Run, Shard, ShardCommand, ShardId, Step};
 
@@ -18,7 +18,7 @@ rafted_value::messages! {
 
 impl KeyedValue for Count {
     const NAME: &'static str = "count";
-    const EXTENSION: Extension<Self> = Extension { is_failure: Self::is_failure, ..Extension::NONE };
+    const REQUESTS: &'static dyn RequestRules<Self> = &Features;
     type Command = Change;
     type Reply = Result<u64, String>;
     type Query = ();
@@ -36,8 +36,10 @@ impl KeyedValue for Count {
     fn query(&self, _: &str, (): ()) {}
 }
 
-impl Count {
-    fn is_failure(reply: &Result<u64, String>) -> bool {
+struct Features;
+
+impl RequestRules<Count> for Features {
+    fn is_failure(&self, reply: &Result<u64, String>) -> bool {
         reply.is_err()
     }
 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 use rafted_value::{Context, LogTime, Value as _};
 
 use crate::hash::HashRange;
-use crate::keyed_value::{Extension, KeyedValue, Outcome};
+use crate::history::Recorder;
+use crate::keyed_value::{KeyedValue, Outcome, Recording, RequestRules};
 use crate::shard::{
     Once, Precondition, Refused, RequestCursor, Run, Shard, ShardAnswer, ShardCommand, ShardId, ShardQuery, ShardReply,
     Step, WINDOW,
@@ -25,24 +26,40 @@ impl KeyedValue for Judge {
     type Query = ();
     type Answer = ();
 
-    const EXTENSION: Extension<Self> = Extension {
-        recorded_command: |_, _, _, text, recorder| {
-            (recorder.erases, recorder.refusal) =
-                (text == ERASE, NonZeroU8::new(KIND).filter(|_| text.starts_with("no")));
-            Outcome::remove(text)
-        },
-        requests: crate::RequestRules {
-            refusal_of_kind: |kind| Some(format!("kind {kind}")),
-            is_numbered: |client| client.starts_with('_'),
-        },
-        ..Extension::NONE
-    };
+    const RECORDING: Option<&'static dyn Recording<Self>> = Some(&Features);
+    const REQUESTS: &'static dyn RequestRules<Self> = &Features;
 
     fn command(_: Option<&Self>, _: &str, _: String) -> Outcome<Self, String> {
-        unreachable!("the extension runs the commands")
+        unreachable!("`Recording` runs the commands")
     }
 
     fn query(&self, _: &str, (): ()) {}
+}
+
+struct Features;
+
+impl Recording<Judge> for Features {
+    fn command(
+        &self,
+        _: &Context<'_>,
+        _: Option<&Judge>,
+        _: &str,
+        text: String,
+        recorder: &mut Recorder,
+    ) -> Outcome<Judge, String> {
+        (recorder.erases, recorder.refusal) = (text == ERASE, NonZeroU8::new(KIND).filter(|_| text.starts_with("no")));
+        Outcome::remove(text)
+    }
+}
+
+impl RequestRules<Judge> for Features {
+    fn refusal_of_kind(&self, kind: u8) -> Option<String> {
+        Some(format!("kind {kind}"))
+    }
+
+    fn is_numbered(&self, client: &str) -> bool {
+        client.starts_with('_')
+    }
 }
 
 struct World(Shard<Judge>);
