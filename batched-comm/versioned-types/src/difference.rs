@@ -135,7 +135,6 @@ impl Description {
 
     /// Whether the only harmful differences are variants at the end of enums, which leave the layout unchanged. Then
     /// each type reads the other's values correctly, and decoding an unknown variant fails.
-    #[doc(hidden)]
     pub fn differs_only_in_last_variants(&self, other: &Self) -> bool {
         self.compare(other, true).iter().all(Difference::is_harmless)
     }

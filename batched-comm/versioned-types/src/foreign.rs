@@ -14,7 +14,6 @@ use serde::de::DeserializeOwned;
 
 use self::verbatim::is_verbatim;
 
-#[doc(hidden)]
 pub use self::verbatim::Verbatim;
 
 /// Most values fit into a buffer of this size, so that it need not grow.
@@ -60,8 +59,7 @@ pub fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, For
     decode::<T>(&bytes).map(|_| bytes)
 }
 
-/// Like [`encode`], but does not try to decode the result.
-#[doc(hidden)]
+/// Like [`encode`], but does not try to decode the result. Use it only for a type that always reads its own bytes.
 pub fn encode_unchecked<T: Serialize>(value: &T) -> Result<Vec<u8>, ForeignError> {
     let mut bytes = Vec::with_capacity(INITIAL_BYTES);
     let written = value.serialize(&mut rmp_serde::Serializer::new(&mut bytes).with_struct_map().with_human_readable());
@@ -71,7 +69,6 @@ pub fn encode_unchecked<T: Serialize>(value: &T) -> Result<Vec<u8>, ForeignError
 
 /// Runs `write`, which encodes a message that is never stored. Its foreign fields are not decoded on trial, so only the
 /// recipient notices an unreadable one.
-#[doc(hidden)]
 pub fn transient<R>(write: impl FnOnce() -> R) -> R {
     struct Reset(bool);
 

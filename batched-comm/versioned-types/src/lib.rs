@@ -93,7 +93,11 @@ macro_rules! require_serde {
 
 /// Implements `From` for variants of an error whose message includes their cause. thiserror's `#[from]` would also make
 /// the cause the error's `source`, so a report of the whole chain would show it twice.
-#[doc(hidden)]
+///
+/// ```
+/// enum SaveError { Disk(std::io::Error) }
+/// versioned_types::from_causes!(SaveError: Disk(std::io::Error));
+/// ```
 #[macro_export]
 macro_rules! from_causes {
     ($error:ty: $($variant:ident($cause:ty)),*) => {

@@ -70,7 +70,7 @@ impl<'a> Reader<'a> {
         Ok(shape.tags(self.version).find(|(tag, _)| *tag == found).map(|(_, variant)| variant.index))
     }
 
-    #[doc(hidden)]
+    /// Returns the error for a tag that belongs to no variant of the enum `name`.
     pub fn unknown_variant(&self, name: &str) -> ConversionError {
         self.invalid(format_args!("`{name}` has no such variant"))
     }

@@ -98,8 +98,7 @@ impl Facts {
         max(self.changed, version)
     }
 
-    /// Turns the facts about the fields of a declared type into those about the type.
-    #[doc(hidden)]
+    /// Turns the facts about the fields of a declared type into those about the type, which has this `generation`.
     pub const fn declared(self, generation: u8) -> Self {
         Self { has_sizes: false, generation, ..self }
     }

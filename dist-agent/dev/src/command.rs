@@ -130,57 +130,87 @@ Consistency check:
 /// A parsed console command.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Command {
+    /// Lists the commands.
     Help,
+    /// Shows the nodes.
     Stat,
+    /// Writes keys to the demo keyspace.
     Fill {
+        /// The number of keys.
         count: u64,
     },
+    /// Verifies the keys that the console has written.
     Check,
+    /// Kills nodes.
     Kill(NodeSelection),
+    /// Starts nodes that are down.
     Start {
+        /// The nodes to start.
         which: NodeSelection,
         /// The executable that the nodes run from now on; `None` keeps each node's current executable.
         program: Option<PathBuf>,
     },
+    /// Suspends nodes.
     Pause(NodeSelection),
+    /// Lets suspended nodes continue.
     Resume(NodeSelection),
+    /// Writes one key of the demo keyspace.
     Put {
+        /// The key.
         key: String,
+        /// Its new value.
         value: String,
     },
     /// The arguments of `ctl`.
     Ctl(Vec<String>),
+    /// Repeats a command of `ctl` until it prints a text.
     Until {
         /// The arguments of `ctl`.
         arguments: Vec<String>,
         /// The text that `ctl` must print.
         expected: String,
     },
+    /// Draws the shards.
     Shards {
         /// The keyspace whose shards are drawn, each on its own line; `None` draws one line for each keyspace.
         keyspace: Option<String>,
         /// How long to keep redrawing the shards; `None` draws them once.
         watch: Option<Duration>,
     },
+    /// Increments a counter, and checks that each increment has run once.
     Count {
+        /// The number of increments.
         count: u64,
+        /// The node to kill and restart meanwhile.
         victim: Option<String>,
     },
+    /// Measures the throughput and the latency of commands to counters.
     Bench {
+        /// The length of the benchmark.
         duration: Duration,
+        /// The number of concurrent clients.
         clients: usize,
     },
+    /// Checks that the history of concurrent clients is linearizable.
     Judge {
+        /// How long the clients run.
         duration: Duration,
+        /// The error to inject.
         plant: Option<Plant>,
     },
+    /// Adds a node.
     Add,
+    /// Moves all replicas away from a node.
     Drain {
+        /// The node's name.
         node: String,
     },
+    /// Removes a node from the cluster.
     Remove {
+        /// The node's name.
         node: String,
     },
+    /// Ends the session.
     Quit,
 }
 
@@ -217,7 +247,9 @@ impl Command {
 /// One node, or all nodes at the same time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeSelection {
+    /// The node with this name.
     One(String),
+    /// All nodes.
     All,
 }
 
@@ -225,9 +257,17 @@ pub enum NodeSelection {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ParseError {
     /// No command has this name.
-    Unknown { name: String },
+    Unknown {
+        /// The first word of the line.
+        name: String,
+    },
     /// The arguments do not match the command's usage.
-    Usage { usage: &'static str, given: String },
+    Usage {
+        /// The command's syntax.
+        usage: &'static str,
+        /// The line.
+        given: String,
+    },
 }
 
 impl fmt::Display for ParseError {

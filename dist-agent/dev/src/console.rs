@@ -79,20 +79,25 @@ impl std::error::Error for Reported {}
 /// Whether the console continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
+    /// Read the next command.
     Continue,
+    /// End the session.
     Quit,
 }
 
 impl<'a> Console<'a> {
+    /// Creates a console for these nodes. Only with a `judge` can it check linearizability.
     pub fn new(nodes: Nodes, client: &'a Client, judge: Option<Judge>) -> Console<'a> {
         let load = LoadGenerator::new(client, nodes.names().len());
         Console { nodes, client, load, judge, lines: None }
     }
 
+    /// Returns the cluster's nodes.
     pub fn nodes(&mut self) -> &mut Nodes {
         &mut self.nodes
     }
 
+    /// Returns the generator of the writes for `fill` and `bench`.
     pub fn load(&self) -> &LoadGenerator<'a> {
         &self.load
     }

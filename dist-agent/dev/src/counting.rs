@@ -24,7 +24,9 @@ use super::{
     signals,
 };
 
+/// The keyspace that the clients use.
 pub const KEYSPACE: &str = "counting";
+/// The tenant that the clients use.
 pub const QUOTA: &str = "counting";
 /// The agent type (module) that the clients use.
 pub const MODULE: &str = "counter";
@@ -63,9 +65,11 @@ struct Counts {
 /// One kind of anomaly, such as a wrong answer, with how often and when it occurred.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Anomaly {
+    /// The description of the anomaly.
     pub what: String,
     /// The path of the first request that showed the anomaly. It is empty if the anomaly is not tied to a request.
     pub path: String,
+    /// How often the anomaly has occurred.
     pub count: u64,
     /// The steps of the test in which the anomaly occurred.
     pub steps: Vec<usize>,
@@ -98,6 +102,7 @@ struct UnnumberedCounter {
 }
 
 impl Tally {
+    /// Creates an empty tally. A request is retried for `retry_timeout`.
     pub fn new(retry_timeout: Duration, on_new_anomaly: fn(&Anomaly)) -> Tally {
         Tally {
             retry_timeout,
@@ -236,6 +241,7 @@ pub fn run_all<'a>(
 }
 
 impl<'a> Counting<'a> {
+    /// Creates the client with this number. Its requests follow from `seed` and `number`.
     pub fn new(client: &'a Client, tally: &'a Tally, seed: u64, number: usize) -> Self {
         let random = Random(seed ^ (number as u64 + 1).wrapping_mul(0xA076_1D64_78BD_642F));
         let zeroes = vec![0; KEYS_PER_CLIENT];

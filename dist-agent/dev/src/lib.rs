@@ -5,7 +5,8 @@
 //! the console. On a normal exit, the console stops each node gracefully. After an error or a panic, it kills the
 //! nodes. If the console's own process is killed, a separate guard process kills them.
 //!
-//! Items marked `#[doc(hidden)]` exist for the tools of this repository, and may change at any time.
+//! [`run`] is the whole console. To write your own test or benchmark of a local cluster, start it with [`session`],
+//! control its processes with [`nodes`], and wait for its replicas with [`placement`].
 
 /// The standard print macros panic if a write fails, for instance because the terminal was closed. These three
 /// replacements ignore the failure, so that the console can still stop the nodes gracefully.
@@ -28,49 +29,35 @@ macro_rules! eprintln {
     }};
 }
 
-#[doc(hidden)]
 pub mod session;
 
 mod rehearsal;
 mod reload;
 
-#[doc(hidden)]
 pub mod console;
 
 mod ctl;
 mod leaving;
 mod lines;
-#[doc(hidden)]
 pub mod load;
-#[doc(hidden)]
 pub mod nodes;
 
-#[doc(hidden)]
 pub mod counting;
-#[doc(hidden)]
 pub mod placement;
 mod programs;
 
 mod guard;
-#[doc(hidden)]
 pub mod ports;
-#[doc(hidden)]
 pub mod processes;
 
-#[doc(hidden)]
 pub mod command;
 mod ranges;
-#[doc(hidden)]
 pub mod record;
-#[doc(hidden)]
 pub mod table;
 mod tokens;
-#[doc(hidden)]
 pub mod view;
 
-#[doc(hidden)]
 pub mod random;
-#[doc(hidden)]
 pub mod signals;
 
 use std::path::PathBuf;
@@ -79,7 +66,6 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use clap::Args;
 use clap::builder::ArgPredicate;
-#[doc(hidden)]
 pub use dist_agent_client as client;
 
 use self::session::{AtEndOfInput, Session};

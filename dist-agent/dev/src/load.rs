@@ -53,6 +53,7 @@ pub struct LoadGenerator<'a> {
 /// The result of a fill.
 #[derive(Debug, Default)]
 pub struct FillResult {
+    /// The number of writes that have succeeded.
     pub acknowledged: u64,
     /// The reason for each failure.
     pub failed: Vec<String>,
@@ -61,14 +62,20 @@ pub struct FillResult {
 /// The measurements of a benchmark.
 #[derive(Debug)]
 pub struct BenchResult {
+    /// The number of commands that have succeeded.
     pub commands: u64,
+    /// The number of commands that have failed.
     pub errors: u64,
+    /// The duration of the benchmark.
     pub elapsed: Duration,
+    /// The median latency.
     pub p50: Duration,
+    /// The 99th percentile of the latencies.
     pub p99: Duration,
 }
 
 impl<'a> LoadGenerator<'a> {
+    /// Creates a generator. `node_count` limits the replicas of the demo keyspace.
     pub fn new(client: &'a Client, node_count: usize) -> LoadGenerator<'a> {
         LoadGenerator {
             client,
@@ -81,6 +88,7 @@ impl<'a> LoadGenerator<'a> {
         }
     }
 
+    /// Locks the record of all writes so far.
     pub fn record(&self) -> MutexGuard<'_, Record> {
         self.record.lock()
     }

@@ -48,9 +48,11 @@ pub type Environment = Arc<dyn Fn(&str) -> Vec<(String, String)> + Send + Sync>;
 /// The settings with which all nodes are started.
 #[derive(Clone)]
 pub struct Setup {
+    /// The executable of the nodes.
     pub program: PathBuf,
     /// The directory for data and logs.
     pub directory: PathBuf,
+    /// Whether the nodes keep all data in memory.
     pub memory: bool,
     /// Extra flags for each node.
     pub flags: Vec<String>,
@@ -138,6 +140,7 @@ impl Nodes {
         }
     }
 
+    /// Returns the names of the nodes.
     pub fn names(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.name.clone()).collect()
     }

@@ -40,8 +40,11 @@ const SETTINGS_OF_OTHER_NODES: [&str; 14] = [
 /// The settings for starting and restarting a process.
 #[derive(Clone, Debug)]
 pub struct Launch {
+    /// The executable.
     pub program: PathBuf,
+    /// The arguments, without the name of the executable.
     pub arguments: Vec<String>,
+    /// Further environment variables.
     pub environment: Vec<(String, String)>,
     /// The file to which the output of the process is appended.
     pub log: PathBuf,
@@ -76,19 +79,33 @@ enum State {
 /// The state of a process as callers see it, without the `Child` handle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProcessStatus {
+    /// The process has never run.
     NotStarted,
-    Running { uptime: Duration },
-    Paused { uptime: Duration },
+    /// The process runs.
+    Running {
+        /// The time since its start.
+        uptime: Duration,
+    },
+    /// The process is suspended.
+    Paused {
+        /// The time since its start.
+        uptime: Duration,
+    },
+    /// The console has killed the process.
     Killed,
+    /// The console has stopped the process gracefully.
     Stopped,
+    /// The process has ended without a request.
     Ended(ExitStatus),
 }
 
 impl Process {
+    /// Prepares a process, without starting it.
     pub fn new(launch: Launch) -> Process {
         Process { launch, state: State::NotStarted, earlier_log_bytes: 0 }
     }
 
+    /// Returns the file with the process's output.
     pub fn log(&self) -> &Path {
         &self.launch.log
     }

@@ -44,16 +44,20 @@ const EXIT_USAGE: u8 = 2;
 
 /// The work to do on the running cluster.
 pub enum Session<'a> {
+    /// Runs the commands from standard input.
     Lines(AtEndOfInput),
+    /// Runs these commands. Each has its line number and its text.
     Script(Vec<(usize, String, Command)>),
     /// Rehearses an upgrade from another program.
     Rehearsal(Plan),
+    /// Runs the caller's function.
     Other(&'a dyn Fn(&mut Console<'_>) -> Result<()>),
 }
 
 /// Whether the nodes stop when the console's input ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AtEndOfInput {
+    /// Stop the nodes.
     Stop,
     /// If the input is an empty file or `/dev/null`, keep the nodes running until a signal arrives. Such input is usual
     /// in a container or under a supervisor. With any other input, stop the nodes.

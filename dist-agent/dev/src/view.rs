@@ -12,44 +12,58 @@ use serde_json::Value;
 pub struct View {
     /// The state of each node by its name, as the cluster reports it.
     pub nodes: BTreeMap<String, String>,
+    /// The Raft groups by their names.
     pub groups: BTreeMap<String, Group>,
+    /// The shards of all keyspaces.
     pub shards: Vec<Shard>,
 }
 
+/// A Raft group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Group {
+    /// The node that leads the group.
     pub leader: Option<String>,
+    /// The nodes that have a replica.
     pub replicas: BTreeSet<String>,
     /// The nodes that are assigned to the group. The first of them is the preferred leader.
     pub assigned_nodes: Vec<String>,
+    /// The group's Raft term.
     pub term: u64,
 }
 
+/// A shard of a keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shard {
+    /// The keyspace's name.
     pub keyspace: String,
+    /// The name of the shard's Raft group.
     pub group: String,
     /// The hash range that the shard owns.
     pub range: Option<RangeInclusive<u32>>,
     /// The hash range that the shard is sending or receiving.
     pub moving: Option<RangeInclusive<u32>>,
+    /// The number of keys in the shard.
     pub keys: u64,
     /// A running total of the work that commands and queries have caused on the shard. An ordinary command adds 1. The
     /// total includes all commands so far, but only the queries that the current leader has answered. The value is
     /// `None` while the shard has no leader.
     pub load: Option<u64>,
+    /// The shard's phase in a move, such as `sending`.
     pub phase: String,
 }
 
 /// The counts for one node: its replicas, the groups and shards that it leads, and the keys and agents in those shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeLoad {
+    /// The number of replicas on the node.
     pub replicas: u64,
+    /// The number of groups that the node leads.
     pub leaders: u64,
     /// The number of shards that the node leads. Shards that store agents are not counted.
     pub shards_led: u64,
     /// The number of keys in the shards that the node leads, not counting agents.
     pub keys_led: u64,
+    /// The number of agents in the shards that the node leads.
     pub agents_led: u64,
 }
 
