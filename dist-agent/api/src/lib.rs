@@ -28,7 +28,7 @@ pub use crate::{code::Code, refusal::RefusalReason, role::Role, uptime::uptime};
 #[cfg(feature = "json")]
 pub use crate::{
     command_name::name_in,
-    openapi::{openapi, portable_schema},
+    openapi::{definition_name, openapi, portable_schema},
     route::{Call, Endpoint, Route, escaped},
 };
 

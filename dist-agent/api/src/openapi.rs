@@ -51,6 +51,13 @@ pub fn openapi() -> Value {
     })
 }
 
+/// Returns the name of the definition to which a schema's `$ref` refers. A reference is a JSON pointer inside a URL, so
+/// it has the escapes of both.
+pub fn definition_name(schema: &Value) -> Option<String> {
+    let escaped = schema["$ref"].as_str()?.rsplit('/').next()?;
+    Some(percent_encoding::percent_decode_str(escaped).decode_utf8().ok()?.replace("~1", "/").replace("~0", "~"))
+}
+
 /// Replaces each subschema `true` with `{}`. Both allow any value, but common generators of clients fail on `true`.
 pub fn portable_schema(schema: impl Into<Value>) -> Value {
     let (mut value, mut replace) = (schema.into(), ReplaceBoolSchemas::default());

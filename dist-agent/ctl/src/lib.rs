@@ -46,7 +46,6 @@ mod status_line;
 mod confirmation;
 mod requests;
 pub mod table;
-pub mod percent;
 pub mod arguments;
 
 use std::io::{ErrorKind, Write};

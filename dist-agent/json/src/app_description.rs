@@ -180,6 +180,7 @@ impl Importer<'_> {
 impl Transform for Importer<'_> {
     fn transform(&mut self, schema: &mut Schema) {
         transform_subschemas(self, schema);
+        let target = dist_agent_api::definition_name(schema.as_value());
         let (Some(members), definitions) = (schema.as_object_mut(), self.definitions) else { return };
         // Its references would not be redirected to OpenAPI's components, and `oneOf` has the same information.
         members.remove("discriminator");
@@ -187,8 +188,7 @@ impl Transform for Importer<'_> {
         if members.contains_key("properties") && members.get("additionalProperties") == Some(&Value::Bool(true)) {
             members.remove("additionalProperties");
         }
-        let target = members.get("$ref").and_then(Value::as_str).and_then(|target| target.strip_prefix("#/$defs/"));
-        let Some((name, definition)) = target.and_then(|name| definitions.get_key_value(name)) else { return };
+        let Some((name, definition)) = target.and_then(|name| definitions.get_key_value(&name)) else { return };
         if !self.generator.settings().inline_subschemas {
             if !self.generator.definitions().contains_key(name) {
                 // The placeholder ends the recursion of a type that contains itself.

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use dist_agent_api::definition_name;
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde_json::Value;
@@ -59,20 +60,20 @@ pub fn shapes_of(schema: &dyn Fn(&mut SchemaGenerator) -> Schema, former: &[(&st
 struct Shapes<'a> {
     definitions: &'a serde_json::Map<String, Value>,
     all: Vec<Shape>,
-    named: BTreeMap<&'a str, usize>,
+    named: BTreeMap<String, usize>,
 }
 
 impl<'a> Shapes<'a> {
     fn add(&mut self, schema: &'a Value) -> usize {
-        let name = schema["$ref"].as_str().and_then(|path| path.rsplit('/').next());
-        if let Some(known) = name.and_then(|name| self.named.get(name)) {
+        let name = definition_name(schema);
+        if let Some(known) = name.as_ref().and_then(|name| self.named.get(name)) {
             return *known;
         }
-        let position = self.all.len();
+        let (position, definitions) = (self.all.len(), self.definitions);
         self.all.push(Shape::Any);
-        self.named.extend(name.map(|name| (name, position)));
-        let schema = name.and_then(|name| self.definitions.get(name)).unwrap_or(schema);
-        self.all[position] = if name == Some("SystemTime") { Shape::Time } else { self.shape(schema) };
+        self.named.extend(name.clone().map(|name| (name, position)));
+        let schema = name.as_ref().and_then(|name| definitions.get(name)).unwrap_or(schema);
+        self.all[position] = if name.as_deref() == Some("SystemTime") { Shape::Time } else { self.shape(schema) };
         position
     }
 
@@ -163,4 +164,30 @@ fn variants(schema: &Value) -> Option<Vec<String>> {
     };
     let options = schema["oneOf"].as_array().filter(|_| schema.get("properties").is_none())?;
     Some(options.iter().map(of_option).collect::<Option<Vec<_>>>()?.concat())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(JsonSchema)]
+    #[allow(dead_code, reason = "only the schema is used")]
+    struct Größe {
+        width: u32,
+    }
+
+    #[derive(JsonSchema)]
+    #[schemars(rename = "a/b ~1")]
+    #[allow(dead_code, reason = "only the schema is used")]
+    struct Escaped {
+        width: u32,
+    }
+
+    #[test]
+    fn a_type_has_its_fields_whatever_its_name_is() {
+        for shapes in [shapes_of(&Vec::<Größe>::json_schema, &[]), shapes_of(&Vec::<Escaped>::json_schema, &[])] {
+            let [Shape::List(1), Shape::Record(fields), Shape::Integer] = &shapes[..] else { panic!("{shapes:?}") };
+            assert_eq!(fields[0].name, "width");
+        }
+    }
 }

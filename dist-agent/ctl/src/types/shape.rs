@@ -3,9 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use dist_agent_api::definition_name;
 use serde_json::Value;
-
-use crate::percent;
 
 /// How many definitions may be merged into each other. The bound ends a circle of them.
 const MAX_MERGED_DEFINITIONS: usize = 4;
@@ -51,8 +50,7 @@ impl Definitions<'_> {
 
     /// Returns the definition to which a schema refers.
     pub(super) fn target(&self, schema: &Value) -> Option<&(String, &Value)> {
-        let name = percent::decoded(schema["$ref"].as_str()?.rsplit('/').next()?);
-        self.0.get(str::from_utf8(&name).ok()?)
+        self.0.get(definition_name(schema)?.as_str())
     }
 
     /// A value must fit all parts of a schema. Tagged enums and flattened fields have several parts.

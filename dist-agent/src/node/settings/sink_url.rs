@@ -6,9 +6,9 @@ use std::fmt;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use dist_agent_api::{Location, without_secrets};
-use dist_agent_ctl::percent::decoded;
 use hyper::header::HeaderValue;
 use hyper::http::uri::PathAndQuery;
+use percent_encoding::percent_decode_str;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 /// A valid `http` or `https` URL. `Debug` shows only its location.
@@ -47,7 +47,8 @@ impl SinkUrl {
         let invalid = "has a character that is not allowed in a path or query: percent-encode it";
         let path_and_query = format!("{slash}{target}").parse().map_err(|_| invalid)?;
         let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
-        let token = (!credentials.is_empty()).then(|| STANDARD.encode(decoded(&format!("{user}:{password}"))));
+        let token = (!credentials.is_empty())
+            .then(|| STANDARD.encode(Vec::from_iter(percent_decode_str(&format!("{user}:{password}")))));
         let authorization = token.as_ref().and_then(|token| HeaderValue::try_from(format!("Basic {token}")).ok());
         // Without a password, the user name is usually an API key.
         let secrets =
@@ -92,7 +93,7 @@ fn secrets(target: &PathAndQuery, credentials: [&str; 2]) -> Vec<String> {
     let parts = target.as_str().split(['/', '?', '&', '=']).filter(|part| part.len() >= Location::MIN_SECRET_BYTES);
     let whole = [target.path(), target.query().unwrap_or_default()].into_iter().chain(credentials);
     let written = whole.chain(parts).filter(|secret| !["", "/"].contains(secret));
-    let both_forms = |secret: &str| [secret.to_owned(), String::from_utf8_lossy(&decoded(secret)).into_owned()];
+    let both_forms = |secret: &str| [secret.to_owned(), percent_decode_str(secret).decode_utf8_lossy().into_owned()];
     written.flat_map(both_forms).collect()
 }
 
