@@ -103,7 +103,7 @@ impl Source {
         if body.read_to_end(&mut bytes).map_err(|error| error.to_string())? as u64 > MAX_DOCUMENT_BYTES {
             return Err(format!("its answer has more than {MAX_DOCUMENT_BYTES} bytes: check the address"));
         }
-        Ok(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned())
+        batched_comm::text::decode(&bytes).map(String::from).map_err(|_| "its answer is not JSON in UTF-8".to_owned())
     }
 }
 
