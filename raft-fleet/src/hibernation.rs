@@ -66,7 +66,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_millis(100);
 pub(crate) fn start_asleep(config: &FleetConfig, hosted: &Hosted) -> bool {
     let sleeps = !hosted.is_cluster() && config.sleep_after().is_some();
     if sleeps {
-        hosted.replica.doze();
+        hosted.replica.sleeper().doze();
     }
     sleeps
 }
@@ -150,7 +150,7 @@ async fn wake(node: &Node, wake_up: WakeUp) {
         node.waking.defer(wake_up.replica);
         return;
     }
-    let woke = hosted.replica.wake();
+    let woke = hosted.replica.sleeper().wake();
     if hosted.replica.leads() {
         // Call `retry` even if the leader was already awake. A member's node may have just become reachable again.
         // Without the call, the leader would contact that member only after the replication backoff has expired.
@@ -164,7 +164,8 @@ async fn wake(node: &Node, wake_up: WakeUp) {
 /// can arrive after the leader has failed, and the replica then still follows that leader.
 fn is_led(node: &Node, hosted: &Hosted) -> bool {
     let is_there = |leader: String| !is_unreachable(node, &leader);
-    hosted.replica.leads() || (!hosted.replica.misses_leader() && hosted.replica.leader_node().is_some_and(is_there))
+    hosted.replica.leads()
+        || (!hosted.replica.sleeper().misses_leader() && hosted.replica.leader_node().is_some_and(is_there))
 }
 
 /// Makes a leader skip its backoff and immediately contact the reachable members that are missing entries.
@@ -204,7 +205,7 @@ async fn on_node_lost(node: &Node, name: &str) {
 /// Marks the leader of a sleeping member as gone. Adds the member to the wake queue, so that it wakes and starts an
 /// election.
 fn queue_election(node: &Node, hosted: &Hosted, failed: Option<&str>) {
-    hosted.replica.set_leader_gone(true);
+    hosted.replica.sleeper().set_leader_gone(true);
     node.waking.push(hosted.id(), Instant::now() + election_delay(node, hosted, failed), true);
 }
 
@@ -225,10 +226,12 @@ pub(crate) async fn on_node_back(node: &Node, name: &str, restarted: bool) {
     for hosted in node.replicas.all().into_iter().filter(|hosted| !hosted.is_cluster()) {
         if hosted.replica.leads() {
             contact_returned_member(node, &hosted, name, restarted).await;
-        } else if !restarted && hosted.replica.misses_leader() && hosted.replica.leader_node().as_deref() == Some(name)
+        } else if !restarted
+            && hosted.replica.sleeper().misses_leader()
+            && hosted.replica.leader_node().as_deref() == Some(name)
         {
             // The node was only silent for a while.
-            hosted.replica.set_leader_gone(false);
+            hosted.replica.sleeper().set_leader_gone(false);
             node.waking.remove(hosted.id());
         }
         tokio::task::consume_budget().await;

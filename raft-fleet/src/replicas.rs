@@ -369,7 +369,7 @@ impl Replicas {
         let mut changes = hosted.replica.status_changes();
         let (dirty, ended) = (self.dirty.clone(), self.ended.clone());
         let (woken, awake) = (dirty.clone(), self.awake.clone());
-        hosted.replica.on_wake(move || {
+        hosted.replica.sleeper().on_wake(move || {
             awake.lock().insert(id);
             woken.mark(id);
         });

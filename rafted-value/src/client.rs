@@ -35,7 +35,8 @@ use tokio::time::Instant;
 
 use crate::config::{GroupConfig, LARGEST_COMMAND_BYTES};
 use crate::error::{CommandError, NotHappened, QueryError, UnknownOutcome};
-use crate::replica::{UntypedReplica, answer_fingerprint, check_length};
+use crate::replica::sender_types::has_types;
+use crate::replica::{UntypedReplica, answer_client, answer_command, answer_fingerprint, check_length};
 use crate::rpc::labeler::Labeler;
 use crate::rpc::{Answer, ClusterTag, Envelope, Request, RequestBody};
 use crate::sessions::command_envelope::{CommandId, HEADER_BYTES, has_id};
@@ -145,7 +146,7 @@ impl GroupClient {
 
     /// Returns this client's types, if they differ from those of the local replica.
     fn other_types(&self, replica: &UntypedReplica) -> Option<&'static DescribedTypes> {
-        self.labeler.types.filter(|types| !replica.has_types(types.fingerprint))
+        self.labeler.types.filter(|types| !has_types(replica.shared(), types.fingerprint))
     }
 
     /// Whether this process knows the group. Returns `false` if the group was removed, or if this process has not
@@ -346,7 +347,7 @@ impl GroupClient {
             if self.other_types(&replica).is_some() {
                 return Box::pin(self.attempt(group, node, RequestBody::Command(command.clone()), timeout)).await;
             }
-            return outcome_of(replica.answer_command(command.clone(), timeout).await);
+            return outcome_of(answer_command(&replica, command.clone(), timeout).await);
         }
         let Some(identity) = self.route.identity(group) else { return Outcome::TryOtherNode { leader: None } };
         let request = Request::encode_command(identity, group, command);
@@ -488,7 +489,7 @@ impl GroupClient {
             return match self.route.local(group) {
                 Some(replica) => match self.other_types(&replica) {
                     Some(types) => outcome_of_call(self.send_locally(types, replica, body, attempt_timeout).await),
-                    None => outcome_of(replica.answer_client(body, attempt_timeout).await),
+                    None => outcome_of(answer_client(&replica, body, attempt_timeout).await),
                 },
                 None => Outcome::TryOtherNode { leader: None },
             };
@@ -537,7 +538,7 @@ async fn check_size(local: Option<&UntypedReplica>, command: &Bytes) -> Result<(
     let bytes = command.len().saturating_sub(HEADER_BYTES);
     let is_allowed = match local {
         _ if bytes <= max_bytes => true,
-        Some(replica) => replica.accepts_large(command).await,
+        Some(replica) => replica.commands().accepts_large(command).await,
         // Without a local replica, the value's type is unknown. The leader then decides whether to accept the command.
         None => command.len() <= MAX_DECIDED_BYTES,
     };

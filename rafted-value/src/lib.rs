@@ -146,6 +146,7 @@ pub mod limits {
 /// You decide where replicas run, when members change, and when an idle group hibernates.
 pub mod hosting {
     pub use crate::membership::boot_history::{Start as DirectoryStart, Starts as DirectoryStarts};
+    pub use crate::replica::hibernation::Sleeper;
     pub use crate::replica::proposal::ProposeError;
     pub use crate::replica::read_index::ReadError;
     pub use crate::replica::scrub::{ScrubDelay, Scrubber};

@@ -9,8 +9,9 @@
 //! This module has all operations on a replica, from its start to its shutdown. The code that openraft calls is in
 //! `raft/`. Some code is needed only in a standalone group (one without `raft-fleet`). Most of that code is in
 //! `standalone/`. The rest is in `replica/rejoin_state.rs` and `replica/standalone_membership.rs`, because it
-//! implements methods of the replica.
+//! answers the replica's requests.
 
+mod request_handler;
 mod retirement;
 mod hand_over;
 mod replacement;
@@ -21,11 +22,10 @@ mod local_reads;
 pub(crate) mod claims;
 mod comparison;
 mod standalone_membership;
-mod sender_types;
+pub(crate) mod sender_types;
 pub(crate) mod queries;
 mod config_change;
 mod status;
-mod request_handler;
 mod exports;
 mod commands;
 mod sleep_wake;
@@ -61,12 +61,14 @@ use openraft::ChangeMembers;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
+use self::commands::Commands;
 use self::peers::Peers;
 use self::queries::Queries;
 pub use self::queries::answer_fingerprint;
 pub(crate) use self::queries::check_length;
 use self::rejoin_state::Participation;
 pub(crate) use self::rejoin_state::RejoinState;
+pub(crate) use self::request_handler::{answer_client, answer_command};
 pub use self::sleep_wake::IdleState;
 pub(crate) use self::standalone_membership::Changed;
 use self::standalone_membership::Standalone;
@@ -79,7 +81,6 @@ use crate::raft::network::Network;
 use crate::raft::state_machine::{Raft, Shared};
 use crate::raft_types::{Metrics, all_voting, position};
 use crate::replica::hibernation::Sleeper;
-use crate::replica::proposal::{Limits, Proposal};
 use crate::replica::snapshot_receiver::SnapshotReceiver;
 use crate::rpc::sender_identity::SenderIdentity;
 use crate::rpc::{Answer, ClusterTag, RequestBody};
@@ -134,17 +135,12 @@ struct RunningReplica {
     snapshot_jobs: mpsc::UnboundedSender<snapshotter::Job>,
     /// The settings with which openraft's core runs.
     core_config: GroupConfig,
-    /// The channel to the *proposer*, the task that passes commands to openraft. It is unbounded, but `limits`
-    /// restricts the number and size of the proposals in it.
-    proposals: mpsc::UnboundedSender<Proposal>,
-    limits: Limits,
+    commands: Commands,
     queries: Queries,
     stored: local_reads::LogEnd,
     /// The number of entries that a restart would certainly apply (`local_reads.rs`).
     synced: AtomicU64,
     exports: exports::Exports,
-    /// Held while an idempotency key is checked against the group's limit.
-    key_check: tokio::sync::Mutex<()>,
     peers: Peers,
     network: Network,
     comparer: comparison::Comparer,
@@ -186,6 +182,15 @@ impl UntypedReplica {
         &self.inner.sender
     }
 
+    pub(crate) fn store(&self) -> &Store {
+        &self.inner.store
+    }
+
+    /// The state that this replica shares with its state machine.
+    pub(crate) fn shared(&self) -> &Shared {
+        &self.inner.shared
+    }
+
     /// Writes the first members into the log of a new replica. Only one replica of a group may ever do this.
     pub fn initialize(
         &self,
@@ -200,7 +205,7 @@ impl UntypedReplica {
     /// Subscribes to notifications that the role, term, leader or members may have changed. After each notification,
     /// read [`UntypedReplica::status`].
     pub fn status_changes(&self) -> StatusChanges {
-        StatusChanges::new(self.inner.raft.server_metrics(), self.inner.raft.metrics())
+        StatusChanges::of(&self.inner.raft)
     }
 
     /// Subscribes to the number of applied entries: the last applied index + 1, or 0 before the first entry.
@@ -213,12 +218,6 @@ impl UntypedReplica {
     /// clock does not affect it.
     pub fn log_time(&self) -> LogTime {
         self.inner.shared.log_time()
-    }
-
-    /// The leader bases its timestamps on the median of the members' clocks. This method returns the timestamp that a
-    /// command would get now, if that median were `wall`.
-    pub(crate) fn stamp_at(&self, wall: LogTime) -> LogTime {
-        self.inner.shared.next_stamp(Some(wall))
     }
 
     /// A high estimate of the timestamp that a command would get now. Use it to decide whether a deadline may have
@@ -381,7 +380,7 @@ impl UntypedReplica {
     /// fails as long as the current leader reaches a majority. So this call does not replace a working leader.
     pub fn elect(&self) -> impl Future<Output = ()> + Send {
         async move {
-            if self.rejoin_state() != RejoinState::Participates {
+            if self.inner.participation.state() != RejoinState::Participates {
                 return;
             }
             self.inner.sleeper.wake_for_event();
@@ -397,7 +396,7 @@ impl UntypedReplica {
     /// working leader, but loses no data.
     pub fn succeed(&self) -> impl Future<Output = ()> + Send {
         async move {
-            if self.rejoin_state() != RejoinState::Participates || self.leads() {
+            if self.inner.participation.state() != RejoinState::Participates || self.leads() {
                 return;
             }
             self.inner.sleeper.wake_for_event();
@@ -415,28 +414,6 @@ impl UntypedReplica {
             self.inner.shared.build_requests().ask();
         }
         .boxed()
-    }
-
-    /// Answers a request that is followed by a body: a snapshot, or a large log entry.
-    pub fn handle_with_body(&self, request: Bytes, body: Box<dyn Body>) -> BoxFuture<Bytes> {
-        let this = self.clone();
-        Box::pin(async move { this.answer_with_body(request, body).await.encode() })
-    }
-
-    /// Whether this replica has stored any entries or a snapshot.
-    pub(crate) fn has_log(&self) -> bool {
-        self.inner.store.has_log(self.inner.spec.replica)
-    }
-
-    /// Stores a durable *promise* that this node accepts no other replica as the group's *founder*. The founder is the
-    /// replica that initializes the group. Returns `false` if the node has already promised to accept another replica,
-    /// or if the promise cannot be stored.
-    pub(crate) async fn promise_to_be_founder(&self) -> bool {
-        let promised = self.inner.store.promise_founder(&self.inner.spec.group, self.inner.spec.replica).await;
-        promised.unwrap_or_else(|error| {
-            tracing::error!(%error, "could not store which replica may create the group");
-            false
-        })
     }
 
     /// Why openraft has stopped, if it has.
@@ -459,11 +436,6 @@ impl UntypedReplica {
     #[cfg(test)]
     pub(crate) fn forget_sessions(&self) {
         self.inner.shared.forget_sessions();
-    }
-
-    #[cfg(test)]
-    pub(crate) fn shared(&self) -> &Shared {
-        &self.inner.shared
     }
 
     /// The entries in this replica's log.

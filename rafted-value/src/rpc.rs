@@ -557,6 +557,14 @@ impl Answer {
         Self::NotHappened(NotHappened::Malformed(reason))
     }
 
+    pub(crate) fn stopped(group: &str, reason: impl ToString) -> Self {
+        Self::NotHappened(NotHappened::stopped(group, reason))
+    }
+
+    pub(crate) fn not_leader(leader: Option<(ReplicaId, Member)>) -> Self {
+        Self::NotLeader { leader: leader.map(|(id, member)| (id.get(), member)) }
+    }
+
     /// Encodes the answer to a request with or without a label.
     pub(crate) fn encode_for(self, is_labeled: bool) -> Bytes {
         match self {

@@ -219,7 +219,7 @@ impl Inner {
     /// not longer than the timeout.
     async fn open(&self, timeout: Duration) -> Result<RequestId, NotHappened> {
         let wall = self.clock.wall();
-        let (log_time, stamp) = (self.member.replica.log_time(), self.member.replica.stamp_at(wall));
+        let (log_time, stamp) = (self.member.replica.log_time(), self.member.replica.shared().next_stamp(Some(wall)));
         // An id expires by the group's clock (the log time). This node's clock may be behind, and would then give an
         // expiry time that is too early. That could not be corrected later, because the caller keeps the id. So compute
         // the expiry time from the log time that the local replica knows.

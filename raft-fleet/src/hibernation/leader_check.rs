@@ -30,7 +30,7 @@ pub(crate) async fn check_leaders(node: Arc<Node>) {
             match hosted.replica.leader_node() {
                 // The replica's leader is marked as gone, so the replica should already be awake. Add it to the wake
                 // queue again, because the task that should have woken it may have failed.
-                _ if hosted.replica.misses_leader() => node.waking.push(hosted.id(), Instant::now(), true),
+                _ if hosted.replica.sleeper().misses_leader() => node.waking.push(hosted.id(), Instant::now(), true),
                 Some(leader) => by_node.entry(leader).or_default().push(hosted),
                 None => queue_election(&node, &hosted, None),
             }

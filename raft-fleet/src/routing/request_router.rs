@@ -30,7 +30,7 @@ impl Router {
             Some(id) => self.replicas.get(id),
             None => self.replicas.of_group(&envelope.group),
         }?;
-        if envelope.to.is_none() && hosted.replica.misses_leader() {
+        if envelope.to.is_none() && hosted.replica.sleeper().misses_leader() {
             self.waking.demand(hosted.id());
         }
         let is_open = !hosted.is_cluster() || self.gate.is_open();

@@ -120,7 +120,7 @@ impl Route for Routes {
     fn local(&self, group: &str) -> Option<UntypedReplica> {
         let hosted = self.replicas.of_group(group)?;
         let (_, incarnation) = self.identity(group)?;
-        if hosted.replica.misses_leader() {
+        if hosted.replica.sleeper().misses_leader() {
             self.waking.demand(hosted.id());
         }
         (hosted.incarnation() == incarnation).then_some(hosted.replica)

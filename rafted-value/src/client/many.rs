@@ -21,8 +21,8 @@ use tokio::time::{Instant, timeout_at};
 use super::proofs::{PROOF_TIMEOUT, Proofs};
 use super::{FIRST_ATTEMPT_TIMEOUT, GroupClient};
 use crate::config::{MAX_ANSWER_BYTES, MAX_QUERY_BYTES};
-use crate::replica::UntypedReplica;
 use crate::replica::claims::Leadership;
+use crate::replica::queries::read_confirmed;
 use crate::rpc::many::{Claim, GroupQuery, ManyQueries, Prefixed};
 use crate::rpc::{Answer, ClusterTag, Envelope, Request, RequestBody};
 use crate::status::ReplicaId;
@@ -125,20 +125,24 @@ impl GroupClient {
         let Ok(_room) = self.many.room.try_acquire() else { return answers };
         let within = asked.within.min(FIRST_ATTEMPT_TIMEOUT);
         let lead = |(at, GroupQuery { group, incarnation, query }): (usize, GroupQuery)| {
-            let replica = self.route.local(&group).filter(|replica| replica.has_same_types(asked.types))?;
-            Some((replica.note_leadership(cluster, incarnation)?, (at, replica, query.0)))
+            let replica = self.route.local(&group)?;
+            // With other types, the query needs a check or a conversion.
+            if replica.shared().factory().types().map(|own| own.fingerprint) != asked.types {
+                return None;
+            }
+            Some((Leadership::note(&replica, cluster, incarnation)?, (at, replica, query.0)))
         };
         let (noted, led): (Vec<_>, Vec<_>) = asked.queries.into_iter().enumerate().filter_map(lead).unzip();
         let proven_by = began + PROOF_TIMEOUT.min(within / 2);
         let missing = self.prove(cluster, &noted, proven_by).await;
         let (mut positions, mut reads) = (Vec::new(), Vec::new());
         for ((noted, missing), (at, replica, query)) in noted.iter().zip(missing).zip(led) {
-            if missing == 0 && timeout_at(proven_by, replica.apply_noted(noted)).await == Ok(true) {
+            if missing == 0 && timeout_at(proven_by, noted.applied(replica.shared())).await == Ok(true) {
                 positions.push(at);
                 reads.push((replica, query));
             }
         }
-        let read = UntypedReplica::read_confirmed(reads, began + within).await;
+        let read = read_confirmed(reads, began + within).await;
         positions.into_iter().zip(read).for_each(|(at, answer)| answers[at] = answer);
         answers
     }

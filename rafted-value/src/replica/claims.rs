@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::{RejoinState, UntypedReplica};
+use crate::raft::state_machine::Shared;
 use crate::raft_types::StoredMembership;
 use crate::rpc::ClusterTag;
 use crate::rpc::many::Claim;
@@ -26,6 +27,27 @@ pub(crate) struct Leadership {
 }
 
 impl Leadership {
+    /// Returns `None` unless the replica leads, has an entry of its term, and is in no change of voters.
+    pub(crate) fn note(replica: &UntypedReplica, cluster: ClusterTag, incarnation: u64) -> Option<Self> {
+        let own = replica.spec().replica.get();
+        let log = replica
+            .inner
+            .store
+            .wal()
+            .state(own)
+            .filter(|_| replica.takes_part(cluster, incarnation) && replica.leads())?;
+        let (vote, last) = log.vote.zip(log.last)?;
+        let membership = replica.inner.raft.metrics().borrow_watched().membership_config.clone();
+        let noted = Self { term: vote.term, incarnation, own, last_index: last.index, membership };
+        (vote.committed && vote.voted_for == own && last.term == vote.term && noted.is_voter(own)).then_some(noted)
+    }
+
+    /// Waits for step 3. Returns `false` if the noted voters were outdated.
+    pub(crate) async fn applied(&self, shared: &Shared) -> bool {
+        let has_applied = shared.applied_count().wait_for(|&count| count > self.last_index).await.is_ok();
+        has_applied && shared.is_applied(&self.membership)
+    }
+
     /// Returns the claim on each other voter, with the voter's node.
     pub(crate) fn claims(&self) -> impl Iterator<Item = (&str, Claim)> {
         let (membership, &Self { term, incarnation, own, .. }) = (self.membership.membership(), self);
@@ -44,17 +66,6 @@ impl Leadership {
 }
 
 impl UntypedReplica {
-    /// Returns `None` unless this replica leads, has an entry of its term, and is in no change of voters.
-    pub(crate) fn note_leadership(&self, cluster: ClusterTag, incarnation: u64) -> Option<Leadership> {
-        let own = self.spec().replica.get();
-        let log =
-            self.inner.store.wal().state(own).filter(|_| self.takes_part(cluster, incarnation) && self.leads())?;
-        let (vote, last) = log.vote.zip(log.last)?;
-        let membership = self.inner.raft.metrics().borrow_watched().membership_config.clone();
-        let noted = Leadership { term: vote.term, incarnation, own, last_index: last.index, membership };
-        (vote.committed && vote.voted_for == own && last.term == vote.term && noted.is_voter(own)).then_some(noted)
-    }
-
     pub(crate) fn confirms(&self, cluster: ClusterTag, claim: Claim) -> bool {
         #[cfg(any(test, feature = "test-store"))]
         if IGNORES_TERMS.get() {
@@ -64,16 +75,9 @@ impl UntypedReplica {
         self.takes_part(cluster, claim.incarnation) && vote.is_some_and(|vote| vote.term <= claim.term)
     }
 
-    /// Waits for step 3. Returns `false` if the noted voters were outdated.
-    pub(crate) async fn apply_noted(&self, noted: &Leadership) -> bool {
-        let shared = &self.inner.shared;
-        let has_applied = shared.applied_count().wait_for(|&count| count > noted.last_index).await.is_ok();
-        has_applied && shared.is_applied(&noted.membership)
-    }
-
     fn takes_part(&self, cluster: ClusterTag, incarnation: u64) -> bool {
         (self.spec().cluster, self.inner.sender.incarnation()) == (cluster, incarnation)
-            && self.rejoin_state() == RejoinState::Participates
+            && self.inner.participation.state() == RejoinState::Participates
             && !self.inner.standalone.removed.load(Ordering::Acquire)
     }
 }

@@ -14,8 +14,9 @@ use futures_util::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::error::NotHappened;
 use crate::raft::state_machine::Shared;
-use crate::replica::peers::Peers;
+use crate::replica::peers::{Peers, known_leader};
 use crate::rpc::{Answer, RequestBody};
 use crate::status::LogPosition;
 use crate::storage::store::Store;
@@ -36,7 +37,7 @@ const PAUSE_FACTOR: u32 = 200;
 const IDLE_PAUSE: Duration = Duration::from_secs(3_600);
 /// How long a replica waits for the entry, and how long the leader waits for a member's digest.
 const ENTRY_TIMEOUT: Duration = Duration::from_secs(3);
-pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// After a conclusive comparison, a requested one is skipped for this many times as long as the digest has taken.
 const REQUEST_PAUSE_FACTOR: u32 = 10;
 
@@ -86,9 +87,22 @@ impl Comparer {
         }
     }
 
+    /// Asks the leader for a comparison, and returns its result like [`Comparer::finds_difference`].
+    pub(super) async fn ask_leader(&self) -> Option<bool> {
+        let (id, leader) = known_leader(&self.peers.raft)?;
+        if id == self.peers.sender.replica() {
+            return self.finds_difference().await;
+        }
+        match self.peers.ask(id, &leader, RequestBody::Compare, ANSWER_TIMEOUT).await? {
+            Answer::Failed(_) => Some(true),
+            Answer::Done | Answer::NotHappened(NotHappened::Malformed(_)) => Some(false),
+            _ => None,
+        }
+    }
+
     /// Compares the replicas now, unless that has just happened. Returns `None` if another attempt may tell more: this
     /// replica does not lead, or a member has missed the comparison.
-    pub(crate) async fn finds_difference(&self) -> Option<bool> {
+    pub(super) async fn finds_difference(&self) -> Option<bool> {
         if !self.peers.raft.is_leader() {
             return None;
         }

@@ -57,7 +57,7 @@ impl Follower {
     async fn start(state: RejoinState, store: &Store, spec: ReplicaSpec) -> Self {
         let (sent, factory) = (Arc::<Requests>::default(), ValueFactory::of::<Bag>(None));
         let replica = UntypedReplica::start_as(state, store, spec, factory, sent.clone()).await.unwrap();
-        assert!(replica.wait_until_members_known().await);
+        assert!(replica.participation().wait_until_members_known().await);
         Self { replica, sent }
     }
 
@@ -100,31 +100,31 @@ fn rivals_vote(transfer: bool) -> RequestBody {
 #[tokio::test(start_paused = true)]
 async fn a_follower_starts_no_election_while_it_sleeps() {
     let follower = Follower::new().await;
-    follower.replica.doze();
+    follower.replica.sleeper().doze();
     assert!(!follower.campaigns().await);
-    follower.replica.wake();
+    follower.replica.sleeper().wake();
     assert!(follower.campaigns().await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_restarted_follower_starts_elections_only_if_it_is_awake_and_participates() {
     let follower = Follower::new().await.restart(RejoinState::Waiting).await;
-    follower.replica.doze();
-    follower.replica.wake();
+    follower.replica.sleeper().doze();
+    follower.replica.sleeper().wake();
     assert!(!follower.campaigns().await, "waking must not end the wait for the rollback check");
-    follower.replica.doze();
-    follower.replica.begin_participating();
+    follower.replica.sleeper().doze();
+    follower.replica.participation().begin();
     assert!(!follower.campaigns().await, "the end of the rollback check must not end the sleep");
-    follower.replica.wake();
+    follower.replica.sleeper().wake();
     assert!(follower.campaigns().await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_woken_follower_gives_its_leader_a_moment() {
     let follower = Follower::new().await;
-    follower.replica.doze();
+    follower.replica.sleeper().doze();
     assert!(!follower.campaigns().await);
-    follower.replica.wake();
+    follower.replica.sleeper().wake();
     assert_eq!(follower.sent_within(Duration::from_millis(5)).await, []);
     follower.append(1, encode_payload(&openraft::EntryPayload::Blank)).await;
     assert_eq!(follower.sent_within(Duration::from_millis(100)).await, []);

@@ -6,6 +6,7 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,12 +16,14 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use super::UntypedReplica;
 use crate::error::NotHappened;
+use crate::raft::state_machine::{Raft, Shared};
 use crate::replica::bounded_staleness;
 use crate::replica::peers::known_leader;
+use crate::replica::read_index::Read;
 use crate::rpc::Answer;
 use crate::rpc::export::{ExportStep, NO_MORE_BLOCKS};
+use crate::runtime::threads::Threads;
 use crate::value::erased_value::{AnyValue, ValueFactory, discard};
 use crate::{exported, runtime};
 
@@ -36,19 +39,23 @@ const BLOCK_WAIT: Duration = Duration::from_secs(1);
 /// The number of a block, and the channel for the answer.
 type Fetch = (u64, oneshot::Sender<Answer>);
 
-/// The running exports, by the ids that their callers have chosen.
-#[derive(Default)]
-pub(super) struct Exports(Mutex<BTreeMap<u64, mpsc::Sender<Fetch>>>);
+/// Serves the exports of one replica.
+pub(super) struct Exports {
+    pub(super) raft: Raft,
+    pub(super) shared: Arc<Shared>,
+    pub(super) threads: Threads,
+    pub(super) reads: mpsc::Sender<Read>,
+    /// The running exports, by the ids that their callers have chosen.
+    pub(super) running: Mutex<BTreeMap<u64, mpsc::Sender<Fetch>>>,
+}
 
-impl UntypedReplica {
-    pub(super) fn answer_export(&self, id: u64, step: ExportStep, timeout: Duration) -> BoxFuture<'_, Answer> {
+impl Exports {
+    pub(super) fn answer(&self, id: u64, step: ExportStep, timeout: Duration) -> BoxFuture<'_, Answer> {
         async move {
             match step {
                 ExportStep::Begin => match tokio::time::timeout(timeout, self.reach_read_index(timeout)).await {
                     Ok(true) => self.begin_export(id),
-                    _ => Answer::NotLeader {
-                        leader: known_leader(&self.inner.raft).map(|(id, member)| (id.get(), member)),
-                    },
+                    _ => Answer::not_leader(known_leader(&self.raft)),
                 },
                 ExportStep::Block(number) => self.fetch_block(id, number).await.unwrap_or_else(|| {
                     Answer::Failed(format!(
@@ -56,7 +63,7 @@ impl UntypedReplica {
                     ))
                 }),
                 ExportStep::End => {
-                    self.inner.exports.0.lock().remove(&id);
+                    self.running.lock().remove(&id);
                     Answer::Reply(Bytes::new())
                 }
             }
@@ -66,24 +73,24 @@ impl UntypedReplica {
 
     /// Waits until the value reflects all acknowledged commands. Returns `false` unless this replica leads.
     async fn reach_read_index(&self, timeout: Duration) -> bool {
-        let Ok(entries) = bounded_staleness::index_of(&self.inner.queries.reads, timeout).await else { return false };
-        let mut applied = self.applied();
+        let Ok(entries) = bounded_staleness::index_of(&self.reads, timeout).await else { return false };
+        let mut applied = self.shared.applied_count();
         applied.wait_for(|&count| count >= entries).await.is_ok()
     }
 
     fn begin_export(&self, id: u64) -> Answer {
-        let (shared, threads) = (self.inner.shared.clone(), self.inner.store.threads().clone());
+        let (shared, threads) = (self.shared.clone(), self.threads.clone());
         let factory = shared.factory().clone();
         if factory.has_table() || factory.plain_version().is_none() {
             return Answer::Failed("the group is a shard of a keyspace; back up the whole keyspace instead".into());
         }
-        let mut exports = self.inner.exports.0.lock();
+        let mut exports = self.running.lock();
         exports.retain(|_, export| !export.is_closed());
         if exports.contains_key(&id) {
             return Answer::Reply(Bytes::new());
         }
         if exports.len() >= MAX_EXPORTS {
-            let group = self.inner.spec.group.clone();
+            let group = shared.group().to_owned();
             return Answer::NotHappened(NotHappened::Overloaded { group, queued: MAX_EXPORTS });
         }
         let (ready, blocks) =
@@ -101,7 +108,7 @@ impl UntypedReplica {
     }
 
     async fn fetch_block(&self, id: u64, number: u64) -> Option<Answer> {
-        let export = self.inner.exports.0.lock().get(&id).cloned()?;
+        let export = self.running.lock().get(&id).cloned()?;
         let (answer, answered) = oneshot::channel();
         export.send((number, answer)).await.ok()?;
         answered.await.ok()

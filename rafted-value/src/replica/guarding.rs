@@ -11,14 +11,11 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::UntypedReplica;
-use super::comparison::{ANSWER_TIMEOUT, DIFFERENCE};
+use super::comparison::DIFFERENCE;
 use super::local_reads::LogEnd;
-use super::peers::known_leader;
 use super::snapshotter::Job;
-use crate::error::NotHappened;
 use crate::health::{Health, Problem};
 use crate::raft::state_machine::{Raft, Shared};
-use crate::rpc::{Answer, RequestBody};
 use crate::runtime::threads::Threads;
 use crate::status::Status;
 use crate::value::erased_value::discard;
@@ -128,30 +125,13 @@ impl UntypedReplica {
         async move {
             for attempt in 0..if self.inner.shared.factory().is_built_in() { 0 } else { COMPARISON_ATTEMPTS } {
                 sleep(COMPARISON_PAUSE * attempt).await;
-                if let Some(differs) = self.ask_for_comparison().await {
+                if let Some(differs) = self.inner.comparer.ask_leader().await {
                     return differs;
                 }
             }
             false
         }
         .boxed()
-    }
-
-    async fn ask_for_comparison(&self) -> Option<bool> {
-        let (id, leader) = known_leader(&self.inner.raft)?;
-        if id == self.spec().replica {
-            return self.inner.comparer.finds_difference().await;
-        }
-        match self.inner.peers.ask(id, &leader, RequestBody::Compare, ANSWER_TIMEOUT).await? {
-            Answer::Failed(_) => Some(true),
-            Answer::Done | Answer::NotHappened(NotHappened::Malformed(_)) => Some(false),
-            _ => None,
-        }
-    }
-
-    /// The reason why the store accepts no more writes.
-    pub(crate) fn store_failure(&self) -> Option<String> {
-        self.inner.store.failed().borrow().clone()
     }
 
     /// Adds the findings of the guards, unless the value is built in.

@@ -20,9 +20,10 @@ type IsSilent<'a> = &'a (dyn Fn(&str) -> bool + Sync);
 
 impl UntypedReplica {
     /// If this replica leads, transfers the leadership, and waits for a moment until another member has it.
+    /// `is_silent` returns whether the node with a given name is known not to answer.
     pub fn hand_over_before_stop<'a>(&'a self, is_silent: IsSilent<'a>) -> BoxFuture<'a, ()> {
         async move {
-            let Some(successor) = self.choose_successor(is_silent).await else { return };
+            let Some(successor) = choose_successor(self, is_silent).await else { return };
             if let Err(error) = self.transfer_leader(successor).await {
                 tracing::debug!(group = %self.spec().group, %error, "leadership transfer failed");
             }
@@ -35,25 +36,6 @@ impl UntypedReplica {
         }
         .boxed()
     }
-
-    /// Returns the first of the [`successors`] that can answer requests immediately. A node that has just restarted may
-    /// have stored its log without having applied it. If the search finds no such replica, returns the first successor
-    /// whose node is not silent, or otherwise any successor.
-    async fn choose_successor(&self, is_silent: IsSilent<'_>) -> Option<ReplicaId> {
-        let status = self.status();
-        let is_silent = |id: &ReplicaId| status.members.replicas.get(id).is_none_or(|one| is_silent(&one.name));
-        let (silent, answering): (Vec<_>, Vec<_>) = successors(&status).into_iter().partition(is_silent);
-        let search = async {
-            for &id in &answering {
-                if self.is_caught_up(&status, id) && !self.has_apply_backlog(id).await {
-                    return Some(id);
-                }
-            }
-            None
-        };
-        let found = tokio::time::timeout(SEARCH_TIMEOUT, search).await;
-        found.ok().flatten().or(answering.first().or(silent.first()).copied())
-    }
 }
 
 /// Returns the replicas that could lead the group instead of this one, beginning with the one that has the most log
@@ -63,4 +45,23 @@ fn successors(status: &Status) -> Vec<ReplicaId> {
     let mut successors = Vec::from_iter(voters.filter(|&id| status.role == Role::Leader && id != status.replica));
     successors.sort_by_key(|id| Reverse((status.matched.get(id).copied().flatten(), *id)));
     successors
+}
+
+/// Returns the first of the [`successors`] that can answer requests immediately. A node that has just restarted may
+/// have stored its log without having applied it. If the search finds no such replica, returns the first successor
+/// whose node is not silent, or otherwise any successor.
+async fn choose_successor(replica: &UntypedReplica, is_silent: IsSilent<'_>) -> Option<ReplicaId> {
+    let status = replica.status();
+    let is_silent = |id: &ReplicaId| status.members.replicas.get(id).is_none_or(|one| is_silent(&one.name));
+    let (silent, answering): (Vec<_>, Vec<_>) = successors(&status).into_iter().partition(is_silent);
+    let search = async {
+        for &id in &answering {
+            if replica.is_caught_up(&status, id) && !replica.has_apply_backlog(id).await {
+                return Some(id);
+            }
+        }
+        None
+    };
+    let found = tokio::time::timeout(SEARCH_TIMEOUT, search).await;
+    found.ok().flatten().or(answering.first().or(silent.first()).copied())
 }

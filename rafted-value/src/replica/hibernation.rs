@@ -23,8 +23,10 @@ const ELECTION_DELAY: Range<Duration> = Duration::from_millis(10)..Duration::fro
 type OnWake = Box<dyn Fn() + Send + Sync>;
 
 /// Whether a replica sleeps, and when it was last active.
-pub(crate) struct Sleeper {
-    raft: Raft,
+pub struct Sleeper {
+    pub(super) raft: Raft,
+    /// The longest election timeout.
+    pub(super) longest_election: Duration,
     clock: Arc<dyn Clock>,
     asleep: Arc<AtomicBool>,
     /// Whether the replica's last known leader is unreachable or has restarted. If so, a vote request wakes the
@@ -47,12 +49,25 @@ pub(crate) struct Sleeper {
 impl Sleeper {
     /// Creates the state of a replica that is awake. The flag `asleep` is shared with the network code. While the flag
     /// is set, requests to unreachable members are retried less often.
-    pub(crate) fn new(raft: Raft, clock: Arc<dyn Clock>, asleep: Arc<AtomicBool>) -> Self {
+    pub(crate) fn new(raft: Raft, longest_election: Duration, clock: Arc<dyn Clock>, asleep: Arc<AtomicBool>) -> Self {
         let now = micros(clock.monotonic());
         let [active_at, used_at, woken_at] = [now; 3].map(AtomicU64::new);
         let (may_elect, resumed, on_wake) = Default::default();
         let (leader_gone, activity) = (AtomicBool::new(false), AtomicU64::new(0));
-        Self { raft, clock, asleep, leader_gone, activity, active_at, used_at, woken_at, may_elect, resumed, on_wake }
+        Self {
+            raft,
+            longest_election,
+            clock,
+            asleep,
+            leader_gone,
+            activity,
+            active_at,
+            used_at,
+            woken_at,
+            may_elect,
+            resumed,
+            on_wake,
+        }
     }
 
     /// Lets the replica start elections whenever it is awake.
@@ -75,7 +90,9 @@ impl Sleeper {
         self.asleep.load(Ordering::SeqCst)
     }
 
-    pub(crate) fn set_leader_gone(&self, is_gone: bool) {
+    /// Marks a sleeping member's leader as gone, or clears the mark. A leader is gone if its node does not answer or
+    /// has restarted. While the mark is set, a request for votes wakes the member. Waking clears the mark.
+    pub fn set_leader_gone(&self, is_gone: bool) {
         self.leader_gone.store(is_gone, Ordering::SeqCst);
     }
 
@@ -83,8 +100,8 @@ impl Sleeper {
         self.leader_gone.load(Ordering::SeqCst)
     }
 
-    /// The time since the last activity.
-    pub(crate) fn idle_for(&self) -> Duration {
+    /// The time since the last event that keeps the group awake: a command, an entry, a vote or a membership change.
+    pub fn idle_for(&self) -> Duration {
         self.since(&self.active_at)
     }
 
@@ -98,10 +115,21 @@ impl Sleeper {
         (!self.is_asleep()).then(|| self.since(&self.woken_at))
     }
 
-    /// Sets a function that is called each time the replica wakes. It can be set once.
-    pub(crate) fn on_wake(&self, call: OnWake) {
-        // A second call would keep the first function, but no caller calls this twice.
-        let _ = self.on_wake.set(call);
+    /// Returns how long a member may be silent before it counts as unresponsive. Normally, this is `limit`. But the
+    /// leader of an idle group may hibernate. It then sends no heartbeats, so it cannot expect answers. The result is
+    /// therefore `Duration::MAX` while this replica hibernates. It stays `Duration::MAX` until the replica has been
+    /// awake for the duration `limit`.
+    pub(super) fn silence_limit(&self, limit: Duration) -> Duration {
+        match self.awake_for() {
+            Some(awake_for) if awake_for >= limit => limit,
+            _ => Duration::MAX,
+        }
+    }
+
+    /// Sets a function that is called each time the replica wakes. It runs on the thread that wakes the replica, so
+    /// keep it short. A second call has no effect.
+    pub fn on_wake(&self, call: impl Fn() + Send + Sync + 'static) {
+        let _ = self.on_wake.set(Box::new(call));
     }
 
     /// A counter of the commands and other events that count as activity.
@@ -122,8 +150,9 @@ impl Sleeper {
         false
     }
 
-    /// Wakes the replica. Returns `false` if it was already awake.
-    pub(crate) fn wake(&self) -> bool {
+    /// Wakes the replica. A leader then sends heartbeats again. Any other member starts an election unless a heartbeat
+    /// arrives soon, because its election timeout expired while it slept. Returns `false` if the replica was awake.
+    pub fn wake(&self) -> bool {
         if !self.asleep.swap(false, Ordering::SeqCst) {
             return false;
         }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::timeout;
 
-use super::UntypedReplica;
+use super::{RunningReplica, UntypedReplica};
 use crate::error::{NotHappened, QueryError};
 use crate::raft::state_machine::Raft;
 use crate::raft_types::{LogId, Metrics, log_id};
@@ -53,7 +53,7 @@ impl UntypedReplica {
         let written = inner.raft.watch_log_progress().get().and_then(|point| point.last_log_id);
         if written < inner.raft.metrics().borrow_watched().local_committed {
             let hung = |_| NotHappened::stopped(group, format!("its disk has not synced the log within {limit:?}"));
-            timeout(limit, self.sync_applied(applied)).await.map_err(hung)?;
+            timeout(limit, sync_applied(inner, applied)).await.map_err(hung)?;
         }
         Ok(answer)
     }
@@ -64,18 +64,16 @@ impl UntypedReplica {
         while applied.changed().await.is_ok() {
             while matches!(timeout(IDLE_AFTER, applied.changed()).await, Ok(Ok(()))) {}
             let entries = *applied.borrow();
-            self.sync_applied(entries).await;
+            sync_applied(&self.inner, entries).await;
         }
     }
+}
 
-    /// Makes the first `entries` durable, together with the record that they are committed.
-    async fn sync_applied(&self, entries: u64) {
-        let (wal, replica) = (self.inner.store.wal(), self.inner.spec.replica.get());
-        // A failed log reports itself, and stops the replica.
-        if self.inner.synced.load(Ordering::Acquire) < entries
-            && until_written(|done| wal.flush(replica, done)).await.is_ok()
-        {
-            self.inner.synced.fetch_max(entries, Ordering::AcqRel);
-        }
+/// Makes the first `entries` durable, together with the record that they are committed.
+async fn sync_applied(replica: &RunningReplica, entries: u64) {
+    let (wal, id) = (replica.store.wal(), replica.spec.replica.get());
+    // A failed log reports itself, and stops the replica.
+    if replica.synced.load(Ordering::Acquire) < entries && until_written(|done| wal.flush(id, done)).await.is_ok() {
+        replica.synced.fetch_max(entries, Ordering::AcqRel);
     }
 }

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use openraft::async_runtime::watch::WatchReceiver;
+use tokio::task::unconstrained;
 
 use crate::raft::state_machine::Raft;
 use crate::rpc::sender_identity::SenderIdentity;
@@ -25,6 +27,27 @@ pub(crate) fn known_leader(raft: &Raft) -> Option<(ReplicaId, Member)> {
     let metrics = metrics.borrow_watched();
     let id = metrics.current_leader?;
     Some((ReplicaId::new(id)?, metrics.membership_config.membership().get_node(&id)?.clone()))
+}
+
+/// Whether this replica leads, as far as it knows.
+pub(super) fn leads(raft: &Raft) -> bool {
+    raft.is_leader() && !is_core_gone(raft)
+}
+
+/// Whether openraft's core has exited, for any reason. After a panic, the metrics keep showing the last role. So
+/// this function ignores the role, and checks whether the metrics channel is closed.
+pub(super) fn is_core_gone(raft: &Raft) -> bool {
+    let mut metrics = raft.metrics();
+    loop {
+        drop(metrics.borrow_and_update());
+        // `unconstrained` is necessary: once a task has used up its cooperative budget, tokio returns `Pending`
+        // even for a closed channel.
+        match unconstrained(metrics.changed()).now_or_never() {
+            Some(Ok(())) => {}
+            Some(Err(_)) => return true,
+            None => return false,
+        }
+    }
 }
 
 impl Peers {

@@ -29,8 +29,8 @@ use crate::replica::query_queue::{Kind, QueryQueue, Queued};
 use crate::replica::read_index::{self, Read, ReadError};
 use crate::runtime;
 use crate::runtime::slow_work::SlowWork;
-use crate::runtime::threads::Threads;
 use crate::status::Role;
+use crate::storage::store::Store;
 
 /// The capacity of one replica's queue of reads. The queued reads wait for a round of Raft's ReadIndex protocol
 /// (`read_index.rs`). If the queue is full, further reads wait for room.
@@ -64,7 +64,9 @@ const CHECK_PAUSE: Duration = Duration::from_millis(10);
 const WATCHES_PER_PAUSE: usize = 32;
 
 /// The queue and the limits for the queries in flight at a replica.
-pub(super) struct Queries {
+pub(crate) struct Queries {
+    shared: Arc<Shared>,
+    store: Store,
     pub(super) reads: mpsc::Sender<Read>,
     bytes: Arc<Semaphore>,
     /// Limits the number of watches. Each watch holds one permit.
@@ -103,13 +105,13 @@ impl Queries {
         peers: Peers,
         shared: &Arc<Shared>,
         sleeper: Arc<Sleeper>,
-        threads: Threads,
+        store: &Store,
     ) -> Self {
         let (reads, queue) = mpsc::channel(MAX_QUEUED);
         let (raft, freshness) = (peers.raft.clone(), Arc::new(Freshness::default()));
         let proving = bounded_staleness::run(peers, reads.clone(), shared.clone(), freshness.clone());
         runtime::spawn_on(tasks, proving);
-        let ready = QueryQueue::start(tasks, shared.clone(), threads);
+        let ready = QueryQueue::start(tasks, shared.clone(), store.threads().clone());
         let with_permits = Arc::new(Semaphore::new(MAX_QUERIES_WITH_PERMITS));
         let room = with_permits.clone();
         let backlog = move || MAX_QUERIES_WITH_PERMITS - room.available_permits();
@@ -117,7 +119,70 @@ impl Queries {
         let (bytes, watches) = (Semaphore::new(MAX_BYTES_IN_FLIGHT), Semaphore::new(MAX_WATCHES));
         let long = Slots::new(MAX_LONG_QUERIES, MAX_WAITING_LONG_QUERIES);
         let slow = Slots::new(MAX_SLOW_QUERIES, MAX_WAITING_SLOW_QUERIES);
-        Self { reads, bytes: Arc::new(bytes), watches: Arc::new(watches), long, slow, with_permits, ready, freshness }
+        let (bytes, watches, shared, store) = (Arc::new(bytes), Arc::new(watches), shared.clone(), store.clone());
+        Self { shared, store, reads, bytes, watches, long, slow, with_permits, ready, freshness }
+    }
+
+    /// Runs a query that belongs to no round of linearizable reads.
+    async fn run(&self, query: Bytes, kind: Kind) -> Result<Bytes, QueryError> {
+        let (answer, answered) = oneshot::channel();
+        self.ready.extend([Queued { query, kind, answer }]);
+        let answer = match answered.await {
+            Ok(Ok(answer)) => answer,
+            Ok(Err(ReadError::Query(error))) => return Err(error),
+            _ => return Err(NotHappened::stopped(self.shared.group(), "the replica was stopped").into()),
+        };
+        self.finish(answer).await
+    }
+
+    /// Returns the bytes of an answer. If the query is long or slow, first runs the rest of it on a thread of its own.
+    async fn finish(&self, answer: Answer) -> Result<Bytes, QueryError> {
+        let (group, store) = (self.shared.group(), &self.store);
+        // The thread holds the permits, because the thread continues even if the caller stops waiting.
+        let answer = match answer {
+            Answer::Ready(answer) => return Ok(answer),
+            Answer::Later(rest) => {
+                let permit = self.long.take(group).await?;
+                store.threads().run_long(move || (rest(), drop(permit)).0).await
+            }
+            Answer::MaybeSlow(rest) => {
+                let of_replica = self.slow.take(group).await?;
+                let of_node = store.slow_query_threads().0.clone().acquire_owned().await;
+                let finish = move || (rest(), drop((of_node, of_replica))).0;
+                store.threads().spawn_slow(SlowWork::Query, finish).await.map_err(std::io::Error::other)
+            }
+            Answer::WithPermit(permit, rest) => {
+                let overloaded =
+                    |_| NotHappened::Overloaded { group: group.to_owned(), queued: MAX_QUERIES_WITH_PERMITS };
+                let _room = self.with_permits.try_acquire().map_err(overloaded)?;
+                // Wait in a task. Otherwise, a caller that pauses this future would keep a permit from all others.
+                let (mut waiting, threads) = (JoinSet::new(), store.threads().clone());
+                let (sender, answered) = oneshot::channel();
+                runtime::spawn_on(&mut waiting, async move {
+                    let permit = permit.await;
+                    drop(threads.spawn(move || drop(sender.send((rest(), drop(permit)).0))));
+                });
+                answered.await.map_err(std::io::Error::other)
+            }
+        };
+        answer.map_err(|error| NotHappened::stopped(group, error))?
+    }
+
+    /// Waits, without a timeout, until this replica has applied all that was committed before the call. Returns `false`
+    /// if too many queries wait.
+    pub(crate) async fn wait_until_current(&self) -> bool {
+        let shared = &self.shared;
+        self.freshness.reached(shared.monotonic(), shared.applied_count()).await.is_ok()
+    }
+
+    /// Waits until the query fits within [`MAX_BYTES_IN_FLIGHT`], and reserves its bytes. Dropping the permit releases
+    /// them.
+    async fn reserve_bytes(&self, query: &Bytes) -> Result<OwnedSemaphorePermit, NotHappened> {
+        check_length(query)?;
+        let bytes = u32::try_from(query.len()).unwrap_or(u32::MAX);
+        let room = self.bytes.clone().acquire_many_owned(bytes).await;
+        // The semaphore is never closed, so this does not fail.
+        room.map_err(|error| NotHappened::stopped(self.shared.group(), error))
     }
 }
 
@@ -132,18 +197,47 @@ pub(crate) fn check_length(query: &[u8]) -> Result<(), NotHappened> {
     if bytes > max_bytes { Err(NotHappened::TooLarge { bytes, max_bytes }) } else { Ok(()) }
 }
 
+/// Answers the queries of leaders that have proven to be current, in one job. Only a replica that is locked or
+/// slow needs a job of its own. A query that fails or misses the deadline has no answer.
+pub(crate) async fn read_confirmed(reads: Vec<(UntypedReplica, Bytes)>, deadline: Instant) -> Vec<Option<Bytes>> {
+    let (count, Some((first, _))) = (reads.len(), reads.first()) else { return Vec::new() };
+    let (threads, id) = (first.inner.store.threads().clone(), first.spec().replica.get());
+    let start = |(replica, query): (UntypedReplica, Bytes)| {
+        (replica.inner.queries.ready.run_unless_locked(&query), replica, query)
+    };
+    let job = threads.run_short(id, move || Vec::from_iter(reads.into_iter().map(start)));
+    let (mut answers, mut rest) = (vec![None; count], FuturesUnordered::new());
+    let started = timeout_at(deadline, job).await.ok().and_then(Result::ok).unwrap_or_default();
+    for (at, (started, replica, query)) in started.into_iter().enumerate() {
+        match started {
+            Some(Ok(Answer::Ready(answer))) => answers[at] = Some(answer),
+            Some(Ok(answer)) => rest.push(async move { (at, replica.inner.queries.finish(answer).await) }.boxed()),
+            Some(Err(_)) => {}
+            None => rest.push(async move { (at, replica.inner.queries.run(query, Kind::Linearizable).await) }.boxed()),
+        }
+    }
+    while let Ok(Some((at, answer))) = timeout_at(deadline, rest.next()).await {
+        answers[at] = answer.ok();
+    }
+    answers
+}
+
 impl UntypedReplica {
+    pub(crate) fn queries(&self) -> &Queries {
+        &self.inner.queries
+    }
+
     /// Answers an encoded query linearizably. Only the leader can do this.
     pub fn read(&self, query: Bytes, timeout: Duration) -> impl Future<Output = Result<Bytes, ReadError>> + Send {
         async move {
             let stopped =
                 || ReadError::Query(NotHappened::stopped(&self.inner.spec.group, "the replica was stopped").into());
             let ask = async {
-                let _room = self.reserve_query_bytes(&query).await.map_err(QueryError::from)?;
+                let _room = self.inner.queries.reserve_bytes(&query).await.map_err(QueryError::from)?;
                 let (answer, answered) = oneshot::channel();
                 self.inner.queries.reads.send(Read::Query { query, answer }).await.map_err(|_| stopped())?;
                 let answer = answered.await.unwrap_or_else(|_| Err(stopped()))?;
-                Ok(self.finish(answer).await?)
+                Ok(self.inner.queries.finish(answer).await?)
             };
             tokio::time::timeout(timeout, ask).await.unwrap_or(Err(ReadError::NoAnswer { waited: timeout }))
         }
@@ -177,7 +271,7 @@ impl UntypedReplica {
         while self.status().role == Role::Leader && !self.is_unanswered() {
             // Subscribe before the query runs, so that every entry that is applied later counts as a change.
             let (mut applied, began) = (self.inner.shared.applied_count(), tokio::time::Instant::now());
-            let answer = self.run_query(query.clone(), Kind::ChangeCheck).await;
+            let answer = self.inner.queries.run(query.clone(), Kind::ChangeCheck).await;
             if !answer.is_ok_and(|answer| answer_fingerprint(&answer) == known) {
                 return;
             }
@@ -198,78 +292,10 @@ impl UntypedReplica {
     /// Answers an encoded query from the entries that this replica has applied. The answer may be stale.
     pub fn read_any(&self, query: Bytes) -> impl Future<Output = Result<Bytes, QueryError>> + Send {
         async move {
-            let _room = self.reserve_query_bytes(&query).await?;
-            self.run_query(query, Kind::Aged(Duration::MAX)).await
+            let _room = self.inner.queries.reserve_bytes(&query).await?;
+            self.inner.queries.run(query, Kind::Aged(Duration::MAX)).await
         }
         .boxed()
-    }
-
-    /// Answers the queries of leaders that have proven to be current, in one job. Only a replica that is locked or
-    /// slow needs a job of its own. A query that fails or misses the deadline has no answer.
-    pub(crate) async fn read_confirmed(reads: Vec<(Self, Bytes)>, deadline: Instant) -> Vec<Option<Bytes>> {
-        let (count, Some((first, _))) = (reads.len(), reads.first()) else { return Vec::new() };
-        let (threads, id) = (first.inner.store.threads().clone(), first.spec().replica.get());
-        let start =
-            |(replica, query): (Self, Bytes)| (replica.inner.queries.ready.run_unless_locked(&query), replica, query);
-        let job = threads.run_short(id, move || Vec::from_iter(reads.into_iter().map(start)));
-        let (mut answers, mut rest) = (vec![None; count], FuturesUnordered::new());
-        let started = timeout_at(deadline, job).await.ok().and_then(Result::ok).unwrap_or_default();
-        for (at, (started, replica, query)) in started.into_iter().enumerate() {
-            match started {
-                Some(Ok(Answer::Ready(answer))) => answers[at] = Some(answer),
-                Some(Ok(answer)) => rest.push(async move { (at, replica.finish(answer).await) }.boxed()),
-                Some(Err(_)) => {}
-                None => rest.push(async move { (at, replica.run_query(query, Kind::Linearizable).await) }.boxed()),
-            }
-        }
-        while let Ok(Some((at, answer))) = timeout_at(deadline, rest.next()).await {
-            answers[at] = answer.ok();
-        }
-        answers
-    }
-
-    /// Runs a query that belongs to no round of linearizable reads.
-    async fn run_query(&self, query: Bytes, kind: Kind) -> Result<Bytes, QueryError> {
-        let (answer, answered) = oneshot::channel();
-        self.inner.queries.ready.extend([Queued { query, kind, answer }]);
-        let answer = match answered.await {
-            Ok(Ok(answer)) => answer,
-            Ok(Err(ReadError::Query(error))) => return Err(error),
-            _ => return Err(NotHappened::stopped(&self.inner.spec.group, "the replica was stopped").into()),
-        };
-        self.finish(answer).await
-    }
-
-    /// Returns the bytes of an answer. If the query is long or slow, first runs the rest of it on a thread of its own.
-    async fn finish(&self, answer: Answer) -> Result<Bytes, QueryError> {
-        let (group, queries, store) = (&self.inner.spec.group, &self.inner.queries, &self.inner.store);
-        // The thread holds the permits, because the thread continues even if the caller stops waiting.
-        let answer = match answer {
-            Answer::Ready(answer) => return Ok(answer),
-            Answer::Later(rest) => {
-                let permit = queries.long.take(group).await?;
-                store.threads().run_long(move || (rest(), drop(permit)).0).await
-            }
-            Answer::MaybeSlow(rest) => {
-                let of_replica = queries.slow.take(group).await?;
-                let of_node = store.slow_query_threads().0.clone().acquire_owned().await;
-                let finish = move || (rest(), drop((of_node, of_replica))).0;
-                store.threads().spawn_slow(SlowWork::Query, finish).await.map_err(std::io::Error::other)
-            }
-            Answer::WithPermit(permit, rest) => {
-                let overloaded = |_| NotHappened::Overloaded { group: group.clone(), queued: MAX_QUERIES_WITH_PERMITS };
-                let _room = queries.with_permits.try_acquire().map_err(overloaded)?;
-                // Wait in a task. Otherwise, a caller that pauses this future would keep a permit from all others.
-                let (mut waiting, threads) = (JoinSet::new(), store.threads().clone());
-                let (sender, answered) = oneshot::channel();
-                runtime::spawn_on(&mut waiting, async move {
-                    let permit = permit.await;
-                    drop(threads.spawn(move || drop(sender.send((rest(), drop(permit)).0))));
-                });
-                answered.await.map_err(std::io::Error::other)
-            }
-        };
-        answer.map_err(|error| NotHappened::stopped(group, error))?
     }
 
     /// Answers an encoded query from this replica's own value, with a staleness of at most `max`. If this call begins
@@ -294,7 +320,7 @@ impl UntypedReplica {
             let group = || self.inner.spec.group.clone();
             let (now, freshness) = (self.inner.shared.monotonic(), &self.inner.queries.freshness);
             let proven = async {
-                let room = self.reserve_query_bytes(&query).await?;
+                let room = self.inner.queries.reserve_bytes(&query).await?;
                 match freshness.reached_or_spare(now.saturating_sub(max), &self.inner.shared, timeout).await {
                     Ok(()) => Ok(room),
                     Err(bounded_staleness::TooManyWaiting) => {
@@ -305,25 +331,8 @@ impl UntypedReplica {
             let stale = |_| NotHappened::Stale { group: group(), max, waited: timeout };
             let _room = tokio::time::timeout(timeout, proven).await.map_err(stale)??;
             freshness.renew_unless_covered(now.saturating_sub(max / 2));
-            self.run_query(query, Kind::Aged(freshness.age(&self.inner.shared).min(max))).await
+            self.inner.queries.run(query, Kind::Aged(freshness.age(&self.inner.shared).min(max))).await
         }
         .boxed()
-    }
-
-    /// Waits, without a timeout, until this replica has applied all that was committed before the call. Returns `false`
-    /// if too many queries wait.
-    pub(crate) async fn wait_until_current(&self) -> bool {
-        let shared = &self.inner.shared;
-        self.inner.queries.freshness.reached(shared.monotonic(), shared.applied_count()).await.is_ok()
-    }
-
-    /// Waits until the query fits within [`MAX_BYTES_IN_FLIGHT`], and reserves its bytes. Dropping the permit releases
-    /// them.
-    async fn reserve_query_bytes(&self, query: &Bytes) -> Result<OwnedSemaphorePermit, NotHappened> {
-        check_length(query)?;
-        let bytes = u32::try_from(query.len()).unwrap_or(u32::MAX);
-        let room = self.inner.queries.bytes.clone().acquire_many_owned(bytes).await;
-        // The semaphore is never closed, so this does not fail.
-        room.map_err(|error| NotHappened::stopped(&self.inner.spec.group, error))
     }
 }

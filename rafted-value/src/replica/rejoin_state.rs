@@ -10,22 +10,30 @@
 //! (`membership/boot_history.rs`).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use openraft::async_runtime::watch::WatchReceiver;
+
 use super::UntypedReplica;
+use super::hibernation::Sleeper;
+use super::status_watch::StatusChanges;
 use crate::error::StoreError;
 use crate::membership::boot_history::Start;
 use crate::membership::rollback_check::{AcknowledgedEntries, StoredState};
+use crate::raft::state_machine::Raft;
+use crate::raft_types::members_of;
 use crate::rpc::{Answer, DirectoryReport, RequestBody};
 use crate::runtime::watch;
-use crate::status::{Member, ReplicaId};
+use crate::status::{Member, Members, ReplicaId};
+use crate::storage::store::Store;
 
 /// Members send their addresses to a waiting replica. The replica remembers the addresses of at most this many members.
 /// No group has that many members.
 const MAX_INTRODUCED: usize = 64;
 
-/// How long [`UntypedReplica::wait_until_members_known`] waits before it reads the status again.
+/// How long [`Participation::wait_until_members_known`] waits before it reads the status again.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Whether a replica participates in its group.
@@ -40,35 +48,34 @@ pub(crate) enum RejoinState {
 }
 
 /// State shared between the task that runs the rollback check and the handlers of incoming requests.
-pub(super) struct Participation {
+pub(crate) struct Participation {
+    store: Store,
+    replica: ReplicaId,
+    raft: Raft,
+    sleeper: Arc<Sleeper>,
     state: watch::Sender<RejoinState>,
     /// The members that have sent their addresses, by node.
     introduced: watch::Sender<BTreeMap<String, Member>>,
 }
 
 impl Participation {
-    pub(super) fn new(state: RejoinState) -> Self {
-        Self { state: watch::Sender::new(state), introduced: watch::Sender::new(BTreeMap::new()) }
+    pub(super) fn new(state: RejoinState, store: Store, replica: ReplicaId, sleeper: Arc<Sleeper>) -> Self {
+        let (state, introduced) = (watch::Sender::new(state), watch::Sender::new(BTreeMap::new()));
+        Self { store, replica, raft: sleeper.raft.clone(), sleeper, state, introduced }
     }
-}
 
-impl UntypedReplica {
-    pub(crate) fn rejoin_state(&self) -> RejoinState {
+    pub(crate) fn state(&self) -> RejoinState {
         // A rollback affects all groups in the directory, and another group may have detected it. So first check the
         // store's flag, which all these groups share.
-        if *self.inner.store.rolled_back().borrow() {
-            RejoinState::RolledBack
-        } else {
-            *self.inner.participation.state.borrow()
-        }
+        if *self.store.rolled_back().borrow() { RejoinState::RolledBack } else { *self.state.borrow() }
     }
 
     /// Waits until the replica participates. Returns `false` if it never will.
     pub(crate) async fn wait_until_participating(&self) -> bool {
-        let mut state = self.inner.participation.state.subscribe();
-        let mut rolled_back = self.inner.store.rolled_back();
-        let mut changes = self.status_changes();
-        while self.rejoin_state() == RejoinState::Waiting {
+        let mut state = self.state.subscribe();
+        let mut rolled_back = self.store.rolled_back();
+        let mut changes = StatusChanges::of(&self.raft);
+        while self.state() == RejoinState::Waiting {
             let goes_on = tokio::select! {
                 biased;
                 changed = state.changed() => changed.is_ok(),
@@ -79,34 +86,21 @@ impl UntypedReplica {
                 return false;
             }
         }
-        self.rejoin_state() == RejoinState::Participates
+        self.state() == RejoinState::Participates
     }
 
-    pub(crate) fn begin_participating(&self) {
-        self.inner.participation.state.send_replace(RejoinState::Participates);
-        if self.rejoin_state() == RejoinState::Participates {
-            self.inner.sleeper.allow_elections();
+    pub(crate) fn begin(&self) {
+        self.state.send_replace(RejoinState::Participates);
+        if self.state() == RejoinState::Participates {
+            self.sleeper.allow_elections();
         }
-    }
-
-    /// Returns a watch that becomes `true` when a rollback of this replica's directory is detected.
-    pub(crate) fn rolled_back(&self) -> tokio::sync::watch::Receiver<bool> {
-        self.inner.store.rolled_back()
-    }
-
-    /// Stops this replica permanently, because its directory was rolled back. All other replicas in the directory also
-    /// stop, and the directory cannot be opened again.
-    pub(crate) async fn stop_as_rolled_back(&self) -> Result<(), StoreError> {
-        let noted = self.inner.store.note_rolled_back().await;
-        self.shutdown().await;
-        noted
     }
 
     /// Waits until openraft has published the membership from the log, which it does shortly after it starts. Returns
     /// `false` if the replica has stopped.
     pub(crate) async fn wait_until_members_known(&self) -> bool {
-        let mut changes = self.status_changes();
-        while self.has_log() && self.status().members.position.is_none() {
+        let mut changes = StatusChanges::of(&self.raft);
+        while self.store.has_log(self.replica) && self.known_members()[0].position.is_none() {
             // The status may still be stale right after a change, so read it again after `STATUS_POLL_INTERVAL`.
             match tokio::time::timeout(STATUS_POLL_INTERVAL, changes.changed()).await {
                 Ok(true) | Err(_) => {}
@@ -118,37 +112,26 @@ impl UntypedReplica {
 
     /// The stored state of the replica.
     pub(crate) fn stored_state(&self) -> StoredState {
-        let replica = self.inner.spec.replica;
-        let term = self.inner.store.wal().state(replica.get()).and_then(|state| state.vote).map_or(0, |vote| vote.term);
+        let replica = self.replica;
+        let term = self.store.wal().state(replica.get()).and_then(|state| state.vote).map_or(0, |vote| vote.term);
         StoredState { replica, entries: self.stored_entries(), term, members: self.known_members() }
     }
 
     /// The number of entries in the replica's log and snapshot.
     fn stored_entries(&self) -> u64 {
-        let state = self.inner.store.wal().state(self.inner.spec.replica.get()).unwrap_or_default();
+        let state = self.store.wal().state(self.replica.get()).unwrap_or_default();
         let of_snapshot = state.snapshot.and_then(|pointer| pointer.position);
         let last = state.last.max(of_snapshot).max(state.last_purged);
         last.map_or(0, |last| last.index + 1)
     }
 
-    /// The id of this node's data directory, and the directory's current start.
-    pub(crate) fn this_start(&self) -> (u64, Start) {
-        self.inner.store.this_start()
-    }
-
-    /// `seen` is a start of this directory that another member remembers. Returns `true` if the directory has no record
-    /// of that start, which means that it was rolled back.
-    pub(crate) fn lacks_start(&self, seen: Start) -> bool {
-        self.inner.store.lacks_start(seen)
-    }
-
     /// The members that have sent their addresses, by node.
     pub(crate) fn introduced(&self) -> watch::Receiver<BTreeMap<String, Member>> {
-        self.inner.participation.introduced.subscribe()
+        self.introduced.subscribe()
     }
 
     pub(super) fn add_introduced(&self, member: Member) -> Answer {
-        let introduced = &self.inner.participation.introduced;
+        let introduced = &self.introduced;
         let known = introduced.borrow().get(&member.name).cloned();
         let count = introduced.borrow().len();
         let is_new = known.as_ref() != Some(&member) && (known.is_some() || count < MAX_INTRODUCED);
@@ -170,7 +153,28 @@ impl UntypedReplica {
                 | RequestBody::SnapshotOffer { .. }
                 | RequestBody::Snapshot { .. }
         );
-        counts && self.rejoin_state() != RejoinState::Participates
+        counts && self.state() != RejoinState::Participates
+    }
+
+    /// The latest membership in the replica's log, and the latest membership that the replica knows to be committed.
+    fn known_members(&self) -> [Members; 2] {
+        let metrics = WatchReceiver::borrow_watched(&self.raft.metrics()).clone();
+        let (effective, committed) = (&metrics.membership_config, &metrics.committed_membership_config);
+        [members_of(effective, committed), members_of(committed, committed)]
+    }
+}
+
+impl UntypedReplica {
+    pub(crate) fn participation(&self) -> &Participation {
+        &self.inner.participation
+    }
+
+    /// Stops this replica permanently, because its directory was rolled back. All other replicas in the directory also
+    /// stop, and the directory cannot be opened again.
+    pub(crate) async fn stop_as_rolled_back(&self) -> Result<(), StoreError> {
+        let noted = self.inner.store.note_rolled_back().await;
+        self.shutdown().await;
+        noted
     }
 
     /// Answers the restarted replica `from`. The answer reports what this replica knows about the sender's data
@@ -183,11 +187,13 @@ impl UntypedReplica {
         after: Option<Start>,
         asker: Member,
     ) -> Answer {
-        if self.inner.standalone.removed.load(Ordering::Acquire) || self.rejoin_state() == RejoinState::RolledBack {
+        if self.inner.standalone.removed.load(Ordering::Acquire)
+            || self.inner.participation.state() == RejoinState::RolledBack
+        {
             return Answer::WrongReplica;
         }
-        if self.rejoin_state() == RejoinState::Waiting {
-            self.add_introduced(asker);
+        if self.inner.participation.state() == RejoinState::Waiting {
+            self.inner.participation.add_introduced(asker);
         }
         match self.inner.store.note_start(node, start, after).await {
             Ok(start) => {
@@ -199,7 +205,7 @@ impl UntypedReplica {
                 let (replica, members) = (self.inner.spec.replica, status.members);
                 Answer::DirectoryReport(DirectoryReport { replica, start, members, acknowledged })
             }
-            Err(error) => self.stopped(&error),
+            Err(error) => Answer::stopped(&self.inner.spec.group, error),
         }
     }
 }

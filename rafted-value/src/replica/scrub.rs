@@ -154,7 +154,7 @@ impl Scrubber {
             let origin = replica.origin();
             let mut progress = before.remove(&origin).unwrap_or_default();
             let step = async move {
-                let mut delay = replica.scrub(&mut progress, compacting).await.err();
+                let mut delay = Steps { replica: &replica, compacting }.advance(&mut progress).await.err();
                 if let Some(ScrubDelay { reason, .. }) = &mut delay {
                     *reason = format!("the replica of {} {reason}", replica.spec().group);
                 }
@@ -189,12 +189,50 @@ impl UntypedReplica {
         async move { self.force_snapshot().await.is_ok() }.boxed()
     }
 
-    async fn scrub(&self, progress: &mut Progress, compacting: &Mutex<()>) -> Result<(), ScrubDelay> {
-        let table = self.inner.shared.table();
+    /// Waits until all entries that are committed now are applied. Returns the number of applied entries.
+    pub(super) async fn catch_up(&self) -> Result<u64, ScrubDelay> {
+        match tokio::time::timeout(CATCH_UP_TIMEOUT, self.inner.queries.wait_until_current()).await {
+            Ok(true) => Ok(*self.applied().borrow()),
+            _ if self.leads() || self.leader_node().is_none() => {
+                Err(ScrubDelay::fault("cannot reach a majority of its group; start the nodes that are down"))
+            }
+            _ => Err(ScrubDelay::fault("is behind its leader, or cannot reach it; check the cluster's health")),
+        }
+    }
+
+    pub(super) async fn force_snapshot(&self) -> Result<(), ScrubDelay> {
+        let (shared, (done, built)) = (&self.inner.shared, oneshot::channel());
+        let forms = shared.factory().forms();
+        if forms.has_way_back() && forms.keeping_log().contains(&self.spec().group) {
+            return Err(ScrubDelay::fault("keeps its log so that an upgrade can be rolled back; release the upgrade"));
+        }
+        self.inner.snapshot_jobs.send(Job::Build(done)).map_err(stopped)?;
+        if !built.await.map_err(stopped)? || shared.table().is_some_and(|table| table.has_failed_flush()) {
+            return Err(ScrubDelay::fault("cannot take a snapshot; check the disk, and see the node's log"));
+        }
+        shared.check_table().map_err(stopped)
+    }
+
+    pub(super) fn has_purged(&self, index: u64) -> bool {
+        let state = self.inner.store.wal().state(self.spec().replica.get());
+        state.and_then(|state| state.last_purged).is_some_and(|purged| purged.index >= index)
+    }
+}
+
+/// The steps of a scrub on one replica.
+struct Steps<'a> {
+    replica: &'a UntypedReplica,
+    /// Held by the one replica that compacts its table.
+    compacting: &'a Mutex<()>,
+}
+
+impl Steps<'_> {
+    async fn advance(&self, progress: &mut Progress) -> Result<(), ScrubDelay> {
+        let table = self.replica.inner.shared.table();
         loop {
             progress.stage = match &mut progress.stage {
                 Stage::CatchUp => {
-                    progress.applied = self.catch_up().await?;
+                    progress.applied = self.replica.catch_up().await?;
                     if progress.scrubbed == Some(progress.applied) { Stage::Done } else { Stage::Garbage }
                 }
                 Stage::Garbage => {
@@ -205,19 +243,19 @@ impl UntypedReplica {
                 }
                 Stage::Replies(since, replies) => self.drop_replies(*since, replies).await.map(|()| Stage::Flush)?,
                 Stage::Flush => {
-                    self.force_snapshot().await?;
+                    self.replica.force_snapshot().await?;
                     let has_files = table.is_some_and(|table| table.tree().is_some());
                     if has_files { Stage::Compact } else { Stage::Members(Instant::now()) }
                 }
                 Stage::Compact => {
-                    let _alone = compacting.lock().await;
+                    let _alone = self.compacting.lock().await;
                     let rewritten =
                         self.blocking(|shared| shared.table().map_or(Ok(()), |table| table.rewrite())).await?;
                     rewritten.map_err(|error| ScrubDelay::fault(format!("cannot rewrite its table: {error}")))?;
                     Stage::Snapshot
                 }
-                Stage::Snapshot => self.force_snapshot().await.map(|()| Stage::Members(Instant::now()))?,
-                Stage::Members(since) if self.inner.installer.snapshots.is_exporting() => {
+                Stage::Snapshot => self.replica.force_snapshot().await.map(|()| Stage::Members(Instant::now()))?,
+                Stage::Members(since) if self.replica.inner.installer.snapshots.is_exporting() => {
                     // The member will need the entries after its snapshot.
                     *since = Instant::now();
                     return Err(ScrubDelay::wait("is sending its table to another member"));
@@ -226,31 +264,20 @@ impl UntypedReplica {
                     if since.elapsed() < MAX_MEMBER_WAIT && self.is_sending(progress.last_entry) {
                         return Err(ScrubDelay::wait("is sending old entries to another member"));
                     }
-                    self.inner.snapshot_jobs.send(Job::Purge(progress.last_entry)).map_err(stopped)?;
+                    self.replica.inner.snapshot_jobs.send(Job::Purge(progress.last_entry)).map_err(stopped)?;
                     Stage::Entries(Instant::now())
                 }
-                Stage::Entries(_) if self.has_purged(progress.last_entry) => {
+                Stage::Entries(_) if self.replica.has_purged(progress.last_entry) => {
                     progress.scrubbed = Some(progress.applied);
                     Stage::Done
                 }
                 Stage::Entries(since) if since.elapsed() >= PURGE_TIMEOUT => {
-                    progress.last_entry = self.catch_up().await?.saturating_sub(1);
+                    progress.last_entry = self.replica.catch_up().await?.saturating_sub(1);
                     Stage::Snapshot
                 }
                 Stage::Entries(_) => return Err(ScrubDelay::wait("has not dropped its old log entries yet")),
                 Stage::Done => return Ok(()),
             };
-        }
-    }
-
-    /// Waits until all entries that are committed now are applied. Returns the number of applied entries.
-    pub(super) async fn catch_up(&self) -> Result<u64, ScrubDelay> {
-        match tokio::time::timeout(CATCH_UP_TIMEOUT, self.wait_until_current()).await {
-            Ok(true) => Ok(*self.applied().borrow()),
-            _ if self.leads() || self.leader_node().is_none() => {
-                Err(ScrubDelay::fault("cannot reach a majority of its group; start the nodes that are down"))
-            }
-            _ => Err(ScrubDelay::fault("is behind its leader, or cannot reach it; check the cluster's health")),
         }
     }
 
@@ -271,7 +298,7 @@ impl UntypedReplica {
     async fn drop_replies(&self, since: Instant, replies: &mut Vec<(SessionId, u64)>) -> Result<(), ScrubDelay> {
         // A record expires `RECORD_MARGIN` after its command's timeout.
         let margin = if since.elapsed() < MAX_REPLY_WAIT { RECORD_MARGIN } else { Duration::MAX };
-        let (limit, mut left) = (self.latest_log_time().saturating_add(margin), replies.clone());
+        let (limit, mut left) = (self.replica.latest_log_time().saturating_add(margin), replies.clone());
         let drop_due = move |shared: &Shared| {
             shared.with_sessions(|sessions| left.retain(|command| !sessions.drop_reply(*command, limit)));
             left
@@ -280,38 +307,20 @@ impl UntypedReplica {
         if replies.is_empty() { Ok(()) } else { Err(ScrubDelay::wait("keeps replies that their callers may need")) }
     }
 
-    pub(super) async fn force_snapshot(&self) -> Result<(), ScrubDelay> {
-        let (shared, (done, built)) = (&self.inner.shared, oneshot::channel());
-        let forms = shared.factory().forms();
-        if forms.has_way_back() && forms.keeping_log().contains(&self.spec().group) {
-            return Err(ScrubDelay::fault("keeps its log so that an upgrade can be rolled back; release the upgrade"));
-        }
-        self.inner.snapshot_jobs.send(Job::Build(done)).map_err(stopped)?;
-        if !built.await.map_err(stopped)? || shared.table().is_some_and(|table| table.has_failed_flush()) {
-            return Err(ScrubDelay::fault("cannot take a snapshot; check the disk, and see the node's log"));
-        }
-        shared.check_table().map_err(stopped)
-    }
-
     /// Whether this replica leads, and a member that answers is missing the entry `index`. A group hibernates only if
     /// all its lagging members are unreachable.
     fn is_sending(&self, index: u64) -> bool {
-        let status = self.status();
+        let status = self.replica.status();
         let mut answering = status.matched.iter().filter(|(id, _)| !status.unresponsive.contains_key(id));
         !status.is_asleep && answering.any(|(_, matched)| *matched < Some(index))
-    }
-
-    pub(super) fn has_purged(&self, index: u64) -> bool {
-        let state = self.inner.store.wal().state(self.spec().replica.get());
-        state.and_then(|state| state.last_purged).is_some_and(|purged| purged.index >= index)
     }
 
     async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Shared) -> T + Send + 'static,
     ) -> Result<T, ScrubDelay> {
-        let shared = self.inner.shared.clone();
-        self.inner.store.threads().run(move || work(&shared)).await.map_err(stopped)
+        let shared = self.replica.inner.shared.clone();
+        self.replica.inner.store.threads().run(move || work(&shared)).await.map_err(stopped)
     }
 }
 

@@ -36,7 +36,7 @@ use openraft::raft::{VoteRequest, VoteResponse};
 use super::{RejoinState, UntypedReplica};
 use crate::raft_types::{Types, position};
 use crate::replica::hibernation::Sleeper;
-use crate::replica::peers::known_leader;
+use crate::replica::peers::{is_core_gone, known_leader, leads};
 use crate::rpc::{Answer, RequestBody};
 use crate::status::{LogPosition, ReplicaId, Role};
 
@@ -65,20 +65,14 @@ pub struct IdleState {
 }
 
 impl UntypedReplica {
+    /// The state of this replica's hibernation, with the methods that wake it.
+    pub fn sleeper(&self) -> &Sleeper {
+        &self.inner.sleeper
+    }
+
     /// Whether the replica sleeps.
     pub fn is_asleep(&self) -> bool {
         self.inner.sleeper.is_asleep()
-    }
-
-    /// The time since the last event that keeps the group awake: a command, an entry, a vote or a membership change.
-    pub fn idle_for(&self) -> Duration {
-        self.inner.sleeper.idle_for()
-    }
-
-    /// Sets a function that is called each time the replica wakes. It runs on the thread that wakes the replica, so
-    /// keep it short. It can be set once.
-    pub fn on_wake(&self, call: impl Fn() + Send + Sync + 'static) {
-        self.inner.sleeper.on_wake(Box::new(call));
     }
 
     /// Returns the state that this leader sends to the other members before the group sleeps. Returns `None` if this
@@ -94,13 +88,13 @@ impl UntypedReplica {
         // Read the counter first, so that any event from now on keeps the group awake.
         let activity = self.inner.sleeper.activity();
         let is_in_use = self.inner.sleeper.unused_for() < unused_for_at_least;
-        if self.is_asleep() || is_in_use || self.idle_for() < unused_for_at_least.min(SETTLED) {
+        if self.is_asleep() || is_in_use || self.inner.sleeper.idle_for() < unused_for_at_least.min(SETTLED) {
             return None;
         }
         let status = self.status();
         let (members, last) = (&status.members, status.applied?);
         let is_settled = members.committed && !members.is_joint() && status.last_log_index == Some(last.index);
-        let is_busy = self.inner.limits.has_in_flight();
+        let is_busy = self.inner.commands.limits.has_in_flight();
         if status.role != Role::Leader || !is_settled || is_busy || !members.is_voter(status.replica) {
             return None;
         }
@@ -132,7 +126,7 @@ impl UntypedReplica {
                 && metrics.last_log_index == Some(last.index)
                 && metrics.last_applied.map(position) == Some(last)
         };
-        if !agrees || self.is_core_gone() || self.rejoin_state() != RejoinState::Participates {
+        if !agrees || is_core_gone(&self.inner.raft) || self.inner.participation.state() != RejoinState::Participates {
             return false;
         }
         if self.is_asleep() {
@@ -140,7 +134,7 @@ impl UntypedReplica {
         }
         // Clear the "leader is gone" flag. It may have been set while the replica was awake, and may refer to an
         // earlier leader.
-        self.set_leader_gone(false);
+        self.inner.sleeper.set_leader_gone(false);
         self.inner.sleeper.sleep_unless_active_since(activity)
     }
 
@@ -158,33 +152,7 @@ impl UntypedReplica {
 
     /// Whether the replica leads, as far as it knows.
     pub fn leads(&self) -> bool {
-        self.inner.raft.is_leader() && !self.is_core_gone()
-    }
-
-    /// Marks a sleeping member's leader as gone, or clears the mark. A leader is gone if its node does not answer or
-    /// has restarted. While the mark is set, a request for votes wakes the member. Waking clears the mark.
-    pub fn set_leader_gone(&self, is_gone: bool) {
-        self.inner.sleeper.set_leader_gone(is_gone);
-    }
-
-    /// Whether the replica sleeps, and its leader is gone.
-    pub fn misses_leader(&self) -> bool {
-        self.is_asleep() && self.inner.sleeper.is_leader_gone() && !self.leads()
-    }
-
-    /// Makes a newly started replica sleep until its first activity. A leader stays awake. This lets a node with
-    /// thousands of replicas wake them one after another, instead of running all their elections at once.
-    pub fn doze(&self) {
-        if !self.leads() {
-            self.set_leader_gone(true);
-            self.inner.sleeper.sleep_unless_active_since(self.inner.sleeper.activity());
-        }
-    }
-
-    /// Wakes the replica. A leader then sends heartbeats again. Any other member starts an election unless a heartbeat
-    /// arrives soon, because its election timeout expired while it slept. Returns `false` if the replica was awake.
-    pub fn wake(&self) -> bool {
-        self.inner.sleeper.wake()
+        leads(&self.inner.raft)
     }
 
     /// Resets the replication backoff for these members, so that they are retried immediately. Call this when they
@@ -198,10 +166,26 @@ impl UntypedReplica {
         // An error means that the replica has stopped, so there is nothing to do.
         async move { drop(self.inner.raft.trigger().reset_backoff(members).await) }.boxed()
     }
+}
+
+impl Sleeper {
+    /// Whether the replica sleeps, and its leader is gone.
+    pub fn misses_leader(&self) -> bool {
+        self.is_asleep() && self.is_leader_gone() && !leads(&self.raft)
+    }
+
+    /// Makes a newly started replica sleep until its first activity. A leader stays awake. This lets a node with
+    /// thousands of replicas wake them one after another, instead of running all their elections at once.
+    pub fn doze(&self) {
+        if !leads(&self.raft) {
+            self.set_leader_gone(true);
+            self.sleep_unless_active_since(self.activity());
+        }
+    }
 
     /// Whether the replica leads, but woke so recently that its heartbeats may not have arrived.
     fn has_just_woken_to_lead(&self) -> bool {
-        self.leads() && self.inner.sleeper.awake_for().is_some_and(|awake_for| awake_for < self.longest_election())
+        leads(&self.raft) && self.awake_for().is_some_and(|awake_for| awake_for < self.longest_election)
     }
 
     /// Wakes the replica if another member's request requires it. Returns the answer if the request can be answered
@@ -212,11 +196,11 @@ impl UntypedReplica {
             RequestBody::Append(_)
             | RequestBody::TransferLeader { .. }
             | RequestBody::SnapshotOffer { .. }
-            | RequestBody::Snapshot { .. } => self.inner.sleeper.wake_for_event(),
+            | RequestBody::Snapshot { .. } => self.wake_for_event(),
             RequestBody::PreVote { .. } if self.misses_leader() => {}
             RequestBody::PreVote { .. } if self.is_asleep() || self.has_just_woken_to_lead() => {
-                self.inner.sleeper.wake_leader();
-                let metrics = self.inner.raft.metrics();
+                self.wake_leader();
+                let metrics = self.raft.metrics();
                 let metrics = metrics.borrow_watched();
                 return Some(Answer::Vote { vote: metrics.vote, granted: false, last: metrics.last_applied });
             }
@@ -233,18 +217,18 @@ impl UntypedReplica {
     /// only for a request that names the voter's leader, in order to protect reads that rely on a lease. We have no
     /// such reads, and our requests name no leader, so the voter names its own.
     pub(super) async fn vote(&self, mut request: VoteRequest<Types>, is_transfer: bool) -> Answer {
-        let _awake = WakeOnDrop(&self.inner.sleeper);
+        let _awake = WakeOnDrop(self);
         if is_transfer || self.awaits_first_contact() {
-            request.leadership_transfer_from = Some(self.inner.raft.metrics().borrow_watched().vote);
+            request.leadership_transfer_from = Some(self.raft.metrics().borrow_watched().vote);
         }
-        vote_answer(self.inner.raft.vote(request).await)
+        vote_answer(self.raft.vote(request).await)
     }
 
     /// Answers a pre-vote, which asks whether the sender would get this replica's vote. If a sleeping replica refuses
     /// the pre-vote although its leader is gone, the replica wakes. This is because the sender may be missing entries,
     /// and this replica must then start an election itself.
     pub(super) async fn pre_vote(&self, request: VoteRequest<Types>) -> Answer {
-        let mut response = self.inner.raft.pre_vote(request.clone()).await;
+        let mut response = self.raft.pre_vote(request.clone()).await;
         if let Ok(own) = &mut response {
             own.vote_granted |=
                 self.awaits_first_contact() && request.vote > own.vote && request.last_log_id >= own.last_log_id;
@@ -259,7 +243,7 @@ impl UntypedReplica {
     /// Whether this follower has had no request from its leader yet. After a restart, openraft then refuses votes as if
     /// a heartbeat had just arrived. That would delay all elections after a restart of the whole cluster.
     fn awaits_first_contact(&self) -> bool {
-        let metrics = self.inner.raft.metrics();
+        let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         metrics.state.is_follower() && metrics.last_leader_contact.is_none()
     }

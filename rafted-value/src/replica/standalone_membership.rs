@@ -8,13 +8,14 @@ use std::time::Duration;
 use openraft::{ChangeMembers, ReadPolicy};
 use tokio::time::Instant;
 
-use super::UntypedReplica;
 use super::hibernation::micros;
-use super::request_handler::not_leader;
+use super::{ReplicaSpec, UntypedReplica};
 use crate::error::{DeleteError, MembersError, MembershipError, NotHappened, StoreError, UnknownOutcome};
 use crate::membership::plan::{self, Change, Step};
+use crate::rpc::sender_identity::SenderIdentity;
 use crate::rpc::{ANY_INCARNATION, Answer, Request, RequestBody};
 use crate::status::{Member, ReplicaId, Role, Status};
+use crate::storage::store::Store;
 use crate::sync::{AtomicBool, AtomicU64};
 
 /// How often the leader checks whether a replica has caught up, or whether the leadership has changed.
@@ -53,14 +54,16 @@ impl From<Changed> for Answer {
         match changed {
             Changed::Done => Self::Done,
             Changed::NotYet => Self::NotYet,
-            Changed::NotLeader { leader } => not_leader(leader),
+            Changed::NotLeader { leader } => Self::not_leader(leader),
             Changed::Failed(error) => Self::NotChanged(error),
         }
     }
 }
 
 /// The part of a replica's state that is needed only in a standalone group.
-pub(super) struct Standalone {
+pub(crate) struct Standalone {
+    store: Store,
+    sender: SenderIdentity,
     /// Whether the store has recorded that the group admitted this replica as a member.
     admitted: AtomicBool,
     /// Whether the group has removed this replica.
@@ -71,13 +74,66 @@ pub(super) struct Standalone {
 }
 
 impl Standalone {
-    pub(super) fn new(was_admitted: bool, now: Duration) -> Self {
+    pub(super) fn new(store: Store, sender: SenderIdentity) -> Self {
         Self {
-            admitted: AtomicBool::new(was_admitted),
+            admitted: AtomicBool::new(store.was_admitted(sender.replica())),
             removed: AtomicBool::new(false),
             transfers: LatestTransfer::default(),
-            leader_message_at: AtomicU64::new(micros(now)),
+            leader_message_at: AtomicU64::new(micros(store.clock().monotonic())),
+            store,
+            sender,
         }
+    }
+
+    /// Compares a request's *incarnation* with this replica's. The incarnation is a number that is incremented whenever
+    /// an operator recovers the group after it has lost its majority. The check applies only in standalone groups, and
+    /// only to the requests `Hello`, `IsMember` and `Restarted`. A `Hello` with `ANY_INCARNATION` always matches.
+    /// It also applies to a client's request with a lower incarnation, so that the client learns the current one.
+    ///
+    /// If the request's incarnation is lower, returns `Answer::Ended`, which tells the sender that the group was
+    /// recovered without it. If the request's incarnation is higher and this replica has no data, this replica adopts
+    /// that incarnation. It then waits to be added as a member.
+    pub(super) async fn check_incarnation(&self, spec: &ReplicaSpec, request: &mut Request) -> Option<Answer> {
+        let is_call = matches!(request.body, RequestBody::Command(_) | RequestBody::Export { .. })
+            || request.body.query_mut().is_some();
+        let envelope = &mut request.envelope;
+        let is_outdated_call = is_call && envelope.incarnation < self.sender.incarnation();
+        let asks = is_outdated_call
+            || matches!(
+                request.body,
+                RequestBody::Hello { .. } | RequestBody::IsMember { .. } | RequestBody::Restarted { .. }
+            );
+        if !asks || !spec.is_alone || envelope.group != spec.group || envelope.cluster != spec.cluster {
+            return None;
+        }
+        if envelope.incarnation == ANY_INCARNATION {
+            envelope.incarnation = self.sender.incarnation();
+        }
+        if envelope.incarnation > self.sender.incarnation() {
+            self.follow_incarnation(envelope.incarnation).await;
+        }
+        let incarnation = self.sender.incarnation();
+        (envelope.incarnation < incarnation).then_some(Answer::Ended { incarnation })
+    }
+
+    /// Adopts a higher incarnation, unless this replica has data from its current incarnation.
+    pub(crate) async fn follow_incarnation(&self, incarnation: u64) {
+        match self.store.raise_incarnation(self.sender.replica(), incarnation).await {
+            Ok(true) => self.sender.raise_incarnation(incarnation),
+            Ok(false) => {}
+            Err(error) => tracing::error!(%error, "failed to store the group's incarnation"),
+        }
+    }
+
+    /// The time since the last message from a leader, or since the replica started if there was no such message.
+    pub(crate) fn leader_silent_for(&self) -> Duration {
+        let heard = Duration::from_micros(self.leader_message_at.load(Ordering::Acquire));
+        self.store.clock().monotonic().saturating_sub(heard)
+    }
+
+    /// Records that a message from a leader has arrived.
+    pub(super) fn note_leader_message(&self) {
+        self.leader_message_at.store(micros(self.store.clock().monotonic()), Ordering::Release);
     }
 }
 
@@ -97,25 +153,19 @@ impl LatestTransfer {
     }
 }
 
-impl UntypedReplica {
-    /// Changes the members or transfers the leadership, if this replica leads. It is always safe to repeat a request.
-    pub(crate) async fn change(&self, change: Change, within: Duration) -> Changed {
-        let deadline = Instant::now() + within.saturating_sub(ANSWER_MARGIN).max(PAUSE);
-        match change {
-            Change::ReplaceLeader { name } => self.replace_leader(name, deadline).await,
-            change => {
-                let stepping = self.change_step_by_step(&change, deadline);
-                let timeout = || Changed::Failed(UnknownOutcome::Timeout(within).into());
-                tokio::time::timeout_at(deadline + PAUSE, stepping).await.unwrap_or_else(|_| timeout())
-            }
-        }
-    }
+/// One attempt of a leader to change the members, or to transfer the leadership.
+struct Attempt<'a> {
+    replica: &'a UntypedReplica,
+    transfers: &'a LatestTransfer,
+    deadline: Instant,
+}
 
-    async fn change_step_by_step(&self, change: &Change, deadline: Instant) -> Changed {
-        let grace_end = deadline.min(Instant::now() + GRACE);
+impl Attempt<'_> {
+    async fn step_by_step(&self, change: &Change) -> Changed {
+        let grace_end = self.deadline.min(Instant::now() + GRACE);
         let (mut stepped, mut was_there) = (false, false);
         loop {
-            let status = self.status();
+            let status = self.replica.status();
             if status.role != Role::Leader {
                 return Changed::NotLeader { leader: known_leader(&status) };
             }
@@ -142,7 +192,7 @@ impl UntypedReplica {
             };
             match obstacle {
                 Some(error) if !is_transient(&error) || Instant::now() >= grace_end => return Changed::Failed(error),
-                _ if Instant::now() >= deadline => return Changed::NotYet,
+                _ if Instant::now() >= self.deadline => return Changed::NotYet,
                 _ => tokio::time::sleep(PAUSE).await,
             }
         }
@@ -154,15 +204,15 @@ impl UntypedReplica {
         let taken = match (step, change) {
             (Step::AddLearner, Change::Add { replica, member }) => {
                 let member = Member { decided_at: latest, ..member.clone() };
-                self.add_learner(*replica, member, expected).await
+                self.replica.add_learner(*replica, member, expected).await
             }
             (Step::Describe, Change::Describe { replica, member }) => {
                 let member = Member { decided_at: latest, ..member.clone() };
                 let describe = ChangeMembers::SetNodes(BTreeMap::from([(replica.get(), member)]));
-                self.change_members(describe, expected, latest).await
+                self.replica.change_members(describe, expected, latest).await
             }
-            (Step::RemoveLearner(id), _) => self.remove_learner(id, expected, latest).await,
-            (Step::ReplaceVoters(voters), _) => self.change_voters(voters, expected, latest).await,
+            (Step::RemoveLearner(id), _) => self.replica.remove_learner(id, expected, latest).await,
+            (Step::ReplaceVoters(voters), _) => self.replica.change_voters(voters, expected, latest).await,
             _ => Ok(()),
         };
         taken.map_err(|error| match error {
@@ -178,34 +228,29 @@ impl UntypedReplica {
 
     /// Transfers the leadership to the replica on the node `name`, once that replica has caught up. If `name` is
     /// `None`, this only cancels earlier transfers.
-    async fn replace_leader(&self, name: Option<String>, deadline: Instant) -> Changed {
-        let status = self.status();
+    async fn replace_leader(&self, name: Option<String>) -> Changed {
+        let status = self.replica.status();
         if status.role != Role::Leader {
             return Changed::NotLeader { leader: known_leader(&status) };
         }
-        let transfer = self.inner.standalone.transfers.begin();
+        let transfer = self.transfers.begin();
         let Some(name) = name else { return Changed::Done };
-        match self.wait_for_successor(&name, transfer, deadline).await {
-            Ok(Some(successor)) => self.hand_over(successor, transfer, deadline).await,
+        match self.wait_for_successor(&name, transfer).await {
+            Ok(Some(successor)) => self.hand_over(successor, transfer).await,
             Ok(None) => Changed::Done,
             Err(ended) => ended,
         }
     }
 
     /// Waits until the successor has nearly all entries. Returns `None` if the successor already leads.
-    async fn wait_for_successor(
-        &self,
-        name: &str,
-        transfer: u64,
-        deadline: Instant,
-    ) -> Result<Option<ReplicaId>, Changed> {
+    async fn wait_for_successor(&self, name: &str, transfer: u64) -> Result<Option<ReplicaId>, Changed> {
         let near_enough = Instant::now() + MAX_SUCCESSOR_WAIT;
-        let grace_end = deadline.min(Instant::now() + GRACE);
+        let grace_end = self.deadline.min(Instant::now() + GRACE);
         loop {
-            if !self.inner.standalone.transfers.is_latest(transfer) {
+            if !self.transfers.is_latest(transfer) {
                 return Err(Changed::Failed(MembershipError::Superseded));
             }
-            let status = self.status();
+            let status = self.replica.status();
             if status.role != Role::Leader {
                 return Err(Changed::NotLeader { leader: known_leader(&status) });
             }
@@ -223,82 +268,61 @@ impl UntypedReplica {
             if successor == status.replica {
                 return Ok(None);
             }
-            let is_near =
-                lag <= MAX_SUCCESSOR_LAG || (Instant::now() >= near_enough && self.is_caught_up(&status, successor));
+            let is_near = lag <= MAX_SUCCESSOR_LAG
+                || (Instant::now() >= near_enough && self.replica.is_caught_up(&status, successor));
             if is_near {
                 return Ok(Some(successor));
             }
-            if Instant::now() >= deadline {
+            if Instant::now() >= self.deadline {
                 return Err(Changed::Failed(MembershipError::Behind { name: name.to_owned(), entries: lag }));
             }
             tokio::time::sleep(PAUSE).await;
         }
     }
 
-    async fn hand_over(&self, successor: ReplicaId, transfer: u64, deadline: Instant) -> Changed {
-        if let Err(error) = self.transfer_leader(successor).await {
+    async fn hand_over(&self, successor: ReplicaId, transfer: u64) -> Changed {
+        if let Err(error) = self.replica.transfer_leader(successor).await {
             return match error {
-                MembersError::NotLeader { .. } => Changed::NotLeader { leader: known_leader(&self.status()) },
+                MembersError::NotLeader { .. } => Changed::NotLeader { leader: known_leader(&self.replica.status()) },
                 error => Changed::Failed(UnknownOutcome::Interrupted(error.to_string()).into()),
             };
         }
         let started = Instant::now();
         loop {
-            let status = self.status();
+            let status = self.replica.status();
             match known_leader(&status) {
                 Some((leader, _)) if leader == successor => return Changed::Done,
                 Some((leader, member)) if leader != status.replica => {
                     return Changed::Failed(MembershipError::LedByAnother { name: member.name });
                 }
-                _ if !self.inner.standalone.transfers.is_latest(transfer) => {
+                _ if !self.transfers.is_latest(transfer) => {
                     return Changed::Failed(MembershipError::Superseded);
                 }
-                _ if Instant::now() >= deadline => {
+                _ if Instant::now() >= self.deadline => {
                     return Changed::Failed(UnknownOutcome::Timeout(started.elapsed()).into());
                 }
                 _ => tokio::time::sleep(PAUSE).await,
             }
         }
     }
+}
 
-    /// Compares a request's *incarnation* with this replica's. The incarnation is a number that is incremented whenever
-    /// an operator recovers the group after it has lost its majority. The check applies only in standalone groups, and
-    /// only to the requests `Hello`, `IsMember` and `Restarted`. A `Hello` with `ANY_INCARNATION` always matches.
-    /// It also applies to a client's request with a lower incarnation, so that the client learns the current one.
-    ///
-    /// If the request's incarnation is lower, returns `Answer::Ended`, which tells the sender that the group was
-    /// recovered without it. If the request's incarnation is higher and this replica has no data, this replica adopts
-    /// that incarnation. It then waits to be added as a member.
-    pub(super) async fn check_incarnation(&self, request: &mut Request) -> Option<Answer> {
-        let spec = self.spec();
-        let is_call = matches!(request.body, RequestBody::Command(_) | RequestBody::Export { .. })
-            || request.body.query_mut().is_some();
-        let envelope = &mut request.envelope;
-        let is_outdated_call = is_call && envelope.incarnation < self.sender().incarnation();
-        let asks = is_outdated_call
-            || matches!(
-                request.body,
-                RequestBody::Hello { .. } | RequestBody::IsMember { .. } | RequestBody::Restarted { .. }
-            );
-        if !asks || !self.inner.spec.is_alone || envelope.group != spec.group || envelope.cluster != spec.cluster {
-            return None;
-        }
-        if envelope.incarnation == ANY_INCARNATION {
-            envelope.incarnation = self.sender().incarnation();
-        }
-        if envelope.incarnation > self.sender().incarnation() {
-            self.follow_incarnation(envelope.incarnation).await;
-        }
-        let incarnation = self.sender().incarnation();
-        (envelope.incarnation < incarnation).then_some(Answer::Ended { incarnation })
+impl UntypedReplica {
+    pub(crate) fn standalone(&self) -> &Standalone {
+        &self.inner.standalone
     }
 
-    /// Adopts a higher incarnation, unless this replica has data from its current incarnation.
-    pub(crate) async fn follow_incarnation(&self, incarnation: u64) {
-        match self.inner.store.raise_incarnation(self.spec().replica, incarnation).await {
-            Ok(true) => self.sender().raise_incarnation(incarnation),
-            Ok(false) => {}
-            Err(error) => tracing::error!(%error, "failed to store the group's incarnation"),
+    /// Changes the members or transfers the leadership, if this replica leads. It is always safe to repeat a request.
+    pub(crate) async fn change(&self, change: Change, within: Duration) -> Changed {
+        let deadline = Instant::now() + within.saturating_sub(ANSWER_MARGIN).max(PAUSE);
+        let attempt = Attempt { replica: self, transfers: &self.inner.standalone.transfers, deadline };
+        match change {
+            Change::ReplaceLeader { name } => attempt.replace_leader(name).await,
+            change => {
+                let stepping = attempt.step_by_step(&change);
+                let timeout = || Changed::Failed(UnknownOutcome::Timeout(within).into());
+                tokio::time::timeout_at(deadline + PAUSE, stepping).await.unwrap_or_else(|_| timeout())
+            }
         }
     }
 
@@ -307,7 +331,7 @@ impl UntypedReplica {
         let proven = self.inner.raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
         let status = self.status();
         if proven.is_err() || status.role != Role::Leader {
-            return not_leader(known_leader(&status).filter(|(leader, _)| *leader != status.replica));
+            return Answer::not_leader(known_leader(&status).filter(|(leader, _)| *leader != status.replica));
         }
         if !status.members.committed || status.members.is_joint() {
             return Answer::NotYet;
@@ -337,20 +361,9 @@ impl UntypedReplica {
         true
     }
 
-    /// The time since the last message from a leader, or since the replica started if there was no such message.
-    pub(crate) fn leader_silent_for(&self) -> Duration {
-        let heard = Duration::from_micros(self.inner.standalone.leader_message_at.load(Ordering::Acquire));
-        self.inner.store.clock().monotonic().saturating_sub(heard)
-    }
-
     /// The longest election timeout of this replica.
     pub(crate) fn longest_election(&self) -> Duration {
         self.inner.core_config.election().1
-    }
-
-    /// Records that a message from a leader has arrived.
-    pub(super) fn note_leader_message(&self) {
-        self.inner.standalone.leader_message_at.store(micros(self.inner.store.clock().monotonic()), Ordering::Release);
     }
 
     /// Deletes the data of a removed replica. Its node can then join as a new member.

@@ -18,8 +18,10 @@ use crate::raft::network::Network;
 use crate::raft::network::round_trips::RoundTrips;
 use crate::raft::state_machine::guards::CONTRADICTION;
 use crate::raft::state_machine::{Machine, Raft, Shared};
+use crate::replica::commands::Commands;
 use crate::replica::comparison::Comparer;
 use crate::replica::decisions::Decisions;
+use crate::replica::exports::Exports;
 use crate::replica::hibernation::Sleeper;
 use crate::replica::local_reads::LogEnd;
 use crate::replica::peers::Peers;
@@ -41,7 +43,7 @@ use crate::value::{Context, size};
 
 impl UntypedReplica {
     /// Starts a replica like [`UntypedReplica::start`]. With [`RejoinState::Waiting`], the replica neither votes nor
-    /// accepts entries until [`UntypedReplica::begin_participating`] is called.
+    /// accepts entries until [`Participation::begin`] is called.
     pub(crate) async fn start_as(
         rejoin_state: RejoinState,
         store: &Store,
@@ -91,7 +93,7 @@ impl UntypedReplica {
         let config = core_config.to_openraft(&spec.group).validate().map_err(|error| not_started(&spec, &error))?;
         let raft = Raft::new(replica.get(), Arc::new(config), network.clone(), log, machine).await;
         let raft = raft.map_err(|error| not_started(&spec, &error))?;
-        let sleeper = Arc::new(Sleeper::new(raft.clone(), clock.clone(), asleep));
+        let sleeper = Arc::new(Sleeper::new(raft.clone(), core_config.election().1, clock.clone(), asleep));
         if rejoin_state == RejoinState::Participates {
             sleeper.allow_elections();
         }
@@ -131,7 +133,21 @@ impl UntypedReplica {
         let result_gate = shared.factory().runs_on_leader().then(|| ResultGate::new(peers.clone()));
         let proposals =
             start_proposal_tasks(&mut tasks, &peers, &shared, store, lease, (decisions, result_gate), round_trips);
-        let queries = Queries::start(&mut tasks, peers.clone(), &shared, sleeper.clone(), store.threads().clone());
+        let queries = Queries::start(&mut tasks, peers.clone(), &shared, sleeper.clone(), store);
+        let commands = Commands {
+            raft: raft.clone(),
+            shared: shared.clone(),
+            store: store.clone(),
+            sleeper: sleeper.clone(),
+            proposals,
+            limits,
+            key_check: Default::default(),
+        };
+        let (threads, reads) = (store.threads().clone(), queries.reads.clone());
+        let exports =
+            Exports { raft: raft.clone(), shared: shared.clone(), threads, reads, running: Default::default() };
+        let participation = Participation::new(rejoin_state, store.clone(), replica, sleeper.clone());
+        let standalone = Standalone::new(store.clone(), sender.clone());
         let installer = SnapshotReceiver {
             group: spec.group.clone(),
             raft: raft.clone(),
@@ -149,20 +165,18 @@ impl UntypedReplica {
             installer,
             snapshot_jobs,
             core_config,
-            proposals,
-            limits,
+            commands,
             queries,
             stored,
             synced: AtomicU64::new(synced),
-            exports: Default::default(),
-            key_check: Default::default(),
+            exports,
             peers,
             network,
             comparer,
             replacing: Semaphore::new(1),
             warned_unreadable: AtomicBool::new(false),
-            participation: Participation::new(rejoin_state),
-            standalone: Standalone::new(store.was_admitted(replica), clock.monotonic()),
+            participation,
+            standalone,
             state: Mutex::new(super::RunningState { waiting_for_quorum: None, tasks }),
         };
         Ok(Self { inner: Arc::new(inner) })

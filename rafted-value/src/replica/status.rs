@@ -5,15 +5,14 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant, ServerState};
-use tokio::task::unconstrained;
 
+use super::peers::is_core_gone;
 use super::{RejoinState, UntypedReplica};
 use crate::config::GroupConfig;
 use crate::raft_types::{Metrics, members_of, position};
-use crate::status::{Members, ReplicaId, Role, Status};
+use crate::status::{ReplicaId, Role, Status};
 
 /// A member must be silent for at least this long to count as unresponsive. Shorter delays are normal on a machine with
 /// an overloaded CPU.
@@ -29,13 +28,13 @@ impl UntypedReplica {
         let limit = (self.inner.core_config.election().1 * SILENCE_IN_ELECTIONS).max(MIN_SILENCE);
         let role = match (
             self.inner.standalone.removed.load(Ordering::Acquire),
-            self.rejoin_state(),
-            role(&metrics, self.silence_limit(limit), self.quorum_wait_time(&metrics)),
+            self.inner.participation.state(),
+            role(&metrics, self.inner.sleeper.silence_limit(limit), self.quorum_wait_time(&metrics)),
         ) {
             (true, ..) => Role::Removed,
             (_, RejoinState::RolledBack, _) => Role::RolledBack,
             (_, _, Role::Stopped) => Role::Stopped,
-            _ if self.is_core_gone() => Role::Stopped,
+            _ if is_core_gone(&self.inner.raft) => Role::Stopped,
             (_, RejoinState::Waiting, _) => Role::Returning,
             (_, RejoinState::Participates, role) => role,
         };
@@ -55,7 +54,7 @@ impl UntypedReplica {
             applied: metrics.last_applied.map(position),
             snapshot: metrics.snapshot.map(position),
             matched: matched.collect(),
-            unresponsive: unresponsive(&metrics, self.silence_limit(limit)),
+            unresponsive: unresponsive(&metrics, self.inner.sleeper.silence_limit(limit)),
             is_asleep: self.is_asleep(),
             config_awaits_restart: self.inner.core_config.needs_restart_for(&config),
             config: GroupConfig::clone(&config),
@@ -71,24 +70,8 @@ impl UntypedReplica {
     /// [`UntypedReplica::status`].
     pub fn has_stopped(&self) -> bool {
         let metrics = self.inner.raft.metrics();
-        let has_stopped = is_stopped(&metrics.borrow_watched()) || self.is_core_gone();
+        let has_stopped = is_stopped(&metrics.borrow_watched()) || is_core_gone(&self.inner.raft);
         has_stopped && self.status().role == Role::Stopped
-    }
-
-    /// Whether openraft's core has exited, for any reason. After a panic, the metrics keep showing the last role. So
-    /// this method ignores the role, and checks whether the metrics channel is closed.
-    pub(super) fn is_core_gone(&self) -> bool {
-        let mut metrics = self.inner.raft.metrics();
-        loop {
-            drop(metrics.borrow_and_update());
-            // `unconstrained` is necessary: once a task has used up its cooperative budget, tokio returns `Pending`
-            // even for a closed channel.
-            match unconstrained(metrics.changed()).now_or_never() {
-                Some(Ok(())) => {}
-                Some(Err(_)) => return true,
-                None => return false,
-            }
-        }
     }
 
     /// Whether the replica considers itself the leader, but has lost contact with a majority or has not reached one
@@ -114,24 +97,6 @@ impl UntypedReplica {
                 Duration::ZERO
             }
         }
-    }
-
-    /// Returns how long a member may be silent before it counts as unresponsive. Normally, this is `limit`. But the
-    /// leader of an idle group may hibernate. It then sends no heartbeats, so it cannot expect answers. The result is
-    /// therefore `Duration::MAX` while this replica hibernates. It stays `Duration::MAX` until the replica has been
-    /// awake for the duration `limit`.
-    fn silence_limit(&self, limit: Duration) -> Duration {
-        match self.inner.sleeper.awake_for() {
-            Some(awake_for) if awake_for >= limit => limit,
-            _ => Duration::MAX,
-        }
-    }
-
-    /// The latest membership in the replica's log, and the latest membership that the replica knows to be committed.
-    pub(super) fn known_members(&self) -> [Members; 2] {
-        let metrics = WatchReceiver::borrow_watched(&self.inner.raft.metrics()).clone();
-        let (effective, committed) = (&metrics.membership_config, &metrics.committed_membership_config);
-        [members_of(effective, committed), members_of(committed, committed)]
     }
 }
 

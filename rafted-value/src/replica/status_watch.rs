@@ -6,6 +6,7 @@ use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{RaftMetrics, ServerState};
 
+use crate::raft::state_machine::Raft;
 use crate::raft_types::{LogId, Types, Vote};
 
 /// The role, the vote, the leader, and the positions of the latest and of the committed membership.
@@ -32,11 +33,8 @@ pub struct StatusChanges {
 }
 
 impl StatusChanges {
-    pub(super) fn new(
-        server: WatchReceiverOf<Types, RaftServerMetrics<Types>>,
-        all: WatchReceiverOf<Types, RaftMetrics<Types>>,
-    ) -> Self {
-        Self { server, all, reported: None }
+    pub(super) fn of(raft: &Raft) -> Self {
+        Self { server: raft.server_metrics(), all: raft.metrics(), reported: None }
     }
 
     /// Waits until the next change is visible in the replica's status. Returns `false` once the replica has stopped.
@@ -87,7 +85,7 @@ mod tests {
         };
         let (tell_server, server) = Types::watch_channel(of(&all));
         let (tell_all, seen) = Types::watch_channel(all.clone());
-        let mut changes = StatusChanges::new(server, seen);
+        let mut changes = StatusChanges { server, all: seen, reported: None };
         assert_eq!(changes.changed().now_or_never(), Some(true), "the first call reports the present state");
 
         all.last_log_index = Some(1);

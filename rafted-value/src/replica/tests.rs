@@ -281,7 +281,7 @@ async fn a_waiting_replica_starts_no_election() {
     let before = term().await;
     replica.elect().await;
     assert_eq!((term().await, replica.status().role), (before, Role::Returning));
-    replica.begin_participating();
+    replica.participation().begin();
     replica.elect().await;
     assert_eq!(term().await, before + 1);
     replica.shutdown().await;
@@ -310,7 +310,7 @@ async fn a_waiting_replica_sends_no_answer_that_counts_but_reports_starts() {
         };
         assert_eq!(send(&replica, envelope(&replica), returned).await, Answer::DirectoryReport(seen), "{boot}");
     }
-    replica.begin_participating();
+    replica.participation().begin();
     for body in every_kind(&replica).into_iter().filter(counts) {
         let answer = match &body {
             RequestBody::Snapshot { .. } => {

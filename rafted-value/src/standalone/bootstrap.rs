@@ -110,11 +110,11 @@ impl Formation {
         let mut pauses = PAUSES;
         let mut rounds_initialized = 0;
         let mut changes = self.member.replica.status_changes();
-        if !self.member.replica.wait_until_participating().await {
+        if !self.member.replica.participation().wait_until_participating().await {
             return;
         }
         // Wait until Raft has read the members from the log. Before that, the replica looks like a new one.
-        if !self.member.replica.wait_until_members_known().await {
+        if !self.member.replica.participation().wait_until_members_known().await {
             return;
         }
         while !self.is_over().await {
@@ -180,7 +180,7 @@ impl Formation {
     /// other replica could ever create the group.
     async fn create_group(&self) {
         let group = &self.member.replica.spec().group;
-        if !self.member.replica.promise_to_be_founder().await {
+        if !self.promise_to_be_founder().await {
             return tracing::error!(
                 group,
                 "group not created: this node has promised to let another replica create the group"
@@ -198,13 +198,29 @@ impl Formation {
         }
     }
 
+    /// Stores a durable *promise* that this node accepts no other replica as the group's *founder*. The founder is the
+    /// replica that initializes the group. Returns `false` if the node has already promised to accept another replica,
+    /// or if the promise cannot be stored.
+    async fn promise_to_be_founder(&self) -> bool {
+        let (store, spec) = (self.member.replica.store(), self.member.replica.spec());
+        let promised = store.promise_founder(&spec.group, spec.replica).await;
+        promised.unwrap_or_else(|error| {
+            tracing::error!(%error, "could not store which replica may create the group");
+            false
+        })
+    }
+
+    /// Whether the replica has stored any entries or a snapshot.
+    fn has_log(&self) -> bool {
+        self.member.replica.store().has_log(self.member.replica.spec().replica)
+    }
+
     /// Waits until all members have promised that this replica may create the group, and returns them. Fails with the
     /// name of a node that has the group, or has given its promise to another replica. The replica may be stopped.
     pub(crate) async fn reserve(self) -> Result<BTreeMap<ReplicaId, Member>, String> {
         let (mut pauses, mut founder, mut reported_at) = (PAUSES, false, Instant::now());
-        let replica = &self.member.replica;
         loop {
-            if replica.has_log() || (founder && !replica.promise_to_be_founder().await) {
+            if self.has_log() || (founder && !self.promise_to_be_founder().await) {
                 return Err(self.member.me.name.clone());
             }
             let answers = self.ask_all(founder).await;
@@ -255,10 +271,10 @@ impl Formation {
     /// Adopts the group's incarnation. This replica got its incarnation when it was created. That number is outdated if
     /// the group has been recovered since. It may also be wrong if no member answered when the replica was created.
     async fn follow_incarnation(&self) {
-        if !self.member.replica.has_log() {
+        if !self.has_log() {
             let (group, others) = (&self.member.replica.spec().group, self.others.keys());
             let found = discover_incarnation(&*self.member.transport, group, others, ANSWER_TIMEOUT).await;
-            self.member.replica.follow_incarnation(found).await;
+            self.member.replica.standalone().follow_incarnation(found).await;
         }
     }
 }

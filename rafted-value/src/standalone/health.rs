@@ -32,7 +32,8 @@ impl<V: Value> Replica<V> {
             let message = format!("{name} does not answer: start it again. Remove it from {group} only if it is lost");
             problems.push(Problem::warning("node_unreachable", name, message));
         }
-        if let Some(reason) = replica.store_failure() {
+        let failure = replica.store().failed().borrow().clone();
+        if let Some(reason) = failure {
             problems.push(Problem::critical("disk_failed", group, format!("the disk has failed: {reason}")));
         }
         replica.add_findings(&mut health);

@@ -85,7 +85,7 @@ impl LocalMember {
                 }
             }
             let is_busy = has_changed || state.joint.is_some() || has_moved || may_be_removed;
-            let silent_for = self.replica.leader_silent_for();
+            let silent_for = self.replica.standalone().leader_silent_for();
             let pause = pause_before_check(is_busy, status.role, silent_for, self.silence());
             match tokio::time::timeout(pause, changes.changed()).await {
                 Ok(true) => has_changed = true,
@@ -126,7 +126,7 @@ impl LocalMember {
         let known = status.members.replicas.get(&id);
         let has_moved =
             known.is_some_and(|known| !self.me.addresses.is_empty() && known.addresses != self.me.addresses);
-        let is_led = status.role == Role::Leader || self.replica.leader_silent_for() < self.silence();
+        let is_led = status.role == Role::Leader || self.replica.standalone().leader_silent_for() < self.silence();
         if has_moved && is_led && status.members.committed {
             let here = Change::Describe { replica: id, member: self.me.clone() };
             // Ignore errors, because the next check reports the address again if necessary.
@@ -142,7 +142,7 @@ impl LocalMember {
     async fn announce_address(&self, status: &Status, state: &mut CheckState) {
         let silent: Vec<ReplicaId> = match status.role {
             Role::Leader | Role::Isolated => status.unresponsive.keys().copied().collect(),
-            Role::Follower | Role::Candidate if self.replica.leader_silent_for() > self.silence() => {
+            Role::Follower | Role::Candidate if self.replica.standalone().leader_silent_for() > self.silence() => {
                 status.members.replicas.keys().copied().collect()
             }
             _ => Vec::new(),
@@ -173,7 +173,8 @@ impl LocalMember {
             return false;
         }
         let is_member = status.members.replicas.contains_key(&status.replica);
-        self.replica.was_admitted().await && (!is_member || self.replica.leader_silent_for() > self.silence())
+        self.replica.was_admitted().await
+            && (!is_member || self.replica.standalone().leader_silent_for() > self.silence())
     }
 
     /// Whether a leader confirms that this replica was removed.

@@ -32,7 +32,7 @@ fn ready(inner: &Inner) -> impl Future<Output = Result<(), NotHappened>> + Send 
     async move {
         let replica = &inner.member.replica;
         let caught_up = async {
-            while obstacle(&replica.status()).is_some() || !replica.wait_until_current().await {
+            while obstacle(&replica.status()).is_some() || !replica.queries().wait_until_current().await {
                 sleep(CHECK_PAUSE).await;
             }
         };

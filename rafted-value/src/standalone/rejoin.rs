@@ -60,21 +60,22 @@ struct NotifiedMembers {
 impl RollbackCheck {
     /// Runs until the replica has stopped, or until a rollback of its directory is detected.
     pub(crate) async fn run(self) {
-        if !self.member.replica.wait_until_members_known().await {
+        if !self.member.replica.participation().wait_until_members_known().await {
             return;
         }
         // Read the replica's stored state only once. The state does not change while the replica waits to participate,
         // because a waiting replica gets no entries.
-        let stored = self.member.replica.stored_state();
+        let stored = self.member.replica.participation().stored_state();
         let mut notified = NotifiedMembers::default();
         let mut pause = FIRST_PAUSE;
-        let (mut changes, mut introduced) = (self.member.replica.status_changes(), self.member.replica.introduced());
-        let mut rolled_back = self.member.replica.rolled_back();
+        let (mut changes, mut introduced) =
+            (self.member.replica.status_changes(), self.member.replica.participation().introduced());
+        let mut rolled_back = self.member.replica.store().rolled_back();
         loop {
             if let Some(evidence) = self.round(&stored, &mut notified).await {
                 return self.report_and_stop(&evidence).await;
             }
-            let waits = self.member.replica.rejoin_state() == RejoinState::Waiting;
+            let waits = self.member.replica.participation().state() == RejoinState::Waiting;
             // If there is no node to ask, start the next round only after a change, for example when a member is added
             // or reports its address.
             let is_needed = waits || !self.nodes_to_ask(&notified).is_empty();
@@ -93,7 +94,7 @@ impl RollbackCheck {
     }
 
     async fn round(&self, stored: &StoredState, notified: &mut NotifiedMembers) -> Option<Evidence> {
-        let waits = self.member.replica.rejoin_state() == RejoinState::Waiting;
+        let waits = self.member.replica.participation().state() == RejoinState::Waiting;
         let asked = self.nodes_to_ask(notified).into_iter();
         let mut answers: FuturesUnordered<_> = asked.map(|node| self.ask(node)).collect();
         let mut end = Instant::now() + ANSWER_TIMEOUT;
@@ -115,7 +116,7 @@ impl RollbackCheck {
             }
         }
         if waits && self.decide(stored, &reports) == RejoinDecision::Participates {
-            self.member.replica.begin_participating();
+            self.member.replica.participation().begin();
         }
         None
     }
@@ -124,7 +125,7 @@ impl RollbackCheck {
         // Once the replica participates, it gets new entries and `stored.entries` is stale. With that stale count, the
         // replica would seem to have lost entries, which is evidence of a rollback. So use `u64::MAX` instead.
         let entries =
-            if self.member.replica.rejoin_state() == RejoinState::Waiting { stored.entries } else { u64::MAX };
+            if self.member.replica.participation().state() == RejoinState::Waiting { stored.entries } else { u64::MAX };
         decide(&StoredState { entries, ..stored.clone() }, &self.initial_peers, reports)
     }
 
@@ -133,12 +134,12 @@ impl RollbackCheck {
     /// nodes that have already stored the current start are left out.
     fn nodes_to_ask(&self, notified: &NotifiedMembers) -> BTreeSet<String> {
         let status = self.member.replica.status();
-        let waits = self.member.replica.rejoin_state() == RejoinState::Waiting;
+        let waits = self.member.replica.participation().state() == RejoinState::Waiting;
         let members = status.members.replicas.iter().chain(&notified.members.replicas);
         let members = members.filter(|(id, _)| **id != status.replica && (waits || !notified.replicas.contains(id)));
         let mut nodes: BTreeSet<String> = members.map(|(_, member)| self.learn(member)).collect();
         let (InitialPeers::Founders(initial) | InitialPeers::Sponsors(initial)) = &self.initial_peers;
-        let introduced = self.member.replica.introduced().borrow().clone();
+        let introduced = self.member.replica.participation().introduced().borrow().clone();
         let others = initial.iter().cloned().chain(introduced.values().map(|member| self.learn(member)));
         nodes.extend(others.filter(|node| waits || !notified.nodes.contains(node)));
         nodes.remove(self.member.route.here());
@@ -162,7 +163,7 @@ impl RollbackCheck {
     /// The request is repeated until `node` returns either the current start or a start that is missing from the
     /// history.
     async fn ask(&self, node: String) -> Option<PeerReport> {
-        let (own, start) = self.member.replica.this_start();
+        let (own, start) = self.member.replica.store().this_start();
         let body = |after| RequestBody::Restarted { node: own, start, after, asker: self.member.me.clone() };
         let mut after = None;
         loop {
@@ -178,7 +179,7 @@ impl RollbackCheck {
             };
             match seen.start {
                 Some(known) if known == start => return Some(report(false)),
-                Some(known) if self.member.replica.lacks_start(known) => return Some(report(true)),
+                Some(known) if self.member.replica.store().lacks_start(known) => return Some(report(true)),
                 // Repeat the request with `after` set to the start that the node has stored. Several attempts may be
                 // needed, because the stored start can change in between: this node's replica of another group may be
                 // reporting the current start, too.

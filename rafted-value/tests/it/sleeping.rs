@@ -61,7 +61,7 @@ async fn a_sleeping_group_sends_nothing_and_keeps_its_leader() {
     assert_eq!(terms(&cluster), term);
     let status = replica(&cluster, &leader).status();
     assert_eq!((status.role, status.is_asleep, status.unresponsive.len()), (Role::Leader, true, 0));
-    assert!(replica(&cluster, &leader).wake());
+    assert!(replica(&cluster, &leader).sleeper().wake());
     let status = replica(&cluster, &leader).status();
     assert_eq!((status.role, status.is_asleep, status.unresponsive.len()), (Role::Leader, false, 0));
     tokio::time::sleep(LONG).await;
@@ -124,9 +124,9 @@ async fn a_group_that_was_only_changed_is_at_rest_sooner_than_one_that_was_used(
     leader.add_learner(ReplicaId::new(4).unwrap(), learner, members.position).await.unwrap();
     assert!(leader.at_rest(LONG_UNUSED).is_none(), "the group must not be idle right after activity");
     eventually("the group is idle again", || leader.at_rest(LONG_UNUSED).is_some()).await;
-    assert!(leader.idle_for() < LONG_UNUSED, "{:?}", leader.idle_for());
+    assert!(leader.sleeper().idle_for() < LONG_UNUSED, "{:?}", leader.sleeper().idle_for());
     cluster.add("n1", 1).await.unwrap();
-    eventually("the last command has settled", || leader.idle_for() > LONG).await;
+    eventually("the last command has settled", || leader.sleeper().idle_for() > LONG).await;
     assert!(leader.at_rest(LONG_UNUSED).is_none(), "the group must not be idle so soon after a command");
     cluster.shutdown().await;
 }
@@ -153,7 +153,7 @@ async fn a_member_that_wakes_alone_wakes_its_leader_without_deposing_it() {
     tokio::time::sleep(LONG).await;
     let term = terms(&cluster);
     let other = THREE.into_iter().find(|name| *name != leader).unwrap();
-    assert!(replica(&cluster, other).wake());
+    assert!(replica(&cluster, other).sleeper().wake());
     replica(&cluster, other).elect().await;
     eventually("the leader wakes", || !replica(&cluster, &leader).is_asleep()).await;
     tokio::time::sleep(LONG).await;
@@ -175,7 +175,7 @@ async fn members_whose_leader_is_gone_elect_another_once_they_are_woken() {
     replica(&cluster, &left[0]).elect().await;
     tokio::time::sleep(LONG).await;
     assert_eq!(terms(&cluster), before, "the second follower must refuse its vote while it trusts the leader");
-    replica(&cluster, &left[1]).set_leader_gone(true);
+    replica(&cluster, &left[1]).sleeper().set_leader_gone(true);
     eventually("the second follower wakes", || !replica(&cluster, &left[1]).is_asleep()).await;
     assert_eq!(cluster.add(&left[1], 2).await.unwrap(), 2);
     assert!(terms(&cluster).iter().all(|term| *term > before[0]));
@@ -190,7 +190,7 @@ async fn a_member_that_would_give_its_vote_sleeps_on_until_it_gives_it() {
     cluster.stop(&leader).await;
     let left = cluster.names();
     for name in &left {
-        replica(&cluster, name).set_leader_gone(true);
+        replica(&cluster, name).sleeper().set_leader_gone(true);
     }
     let [asks, answers, others @ ..] = &left[..] else { panic!("{left:?}") };
     for other in others {
@@ -229,7 +229,7 @@ async fn a_group_sleeps_without_a_member_that_is_gone_and_gives_it_all_when_it_i
     eventually("no request is sent", is_quiet).await;
     assert!(replica(&cluster, &leader).is_asleep());
     cluster.hub.heal();
-    replica(&cluster, &leader).wake();
+    replica(&cluster, &leader).sleeper().wake();
     replica(&cluster, &leader).retry_members([id]).await;
     eventually("the member catches up", || cluster.local(gone) == [1]).await;
     cluster.shutdown().await;
@@ -244,11 +244,11 @@ async fn a_replica_may_sleep_from_its_start_on() {
     }
     for name in THREE {
         cluster.start(name).await;
-        replica(&cluster, name).doze();
+        replica(&cluster, name).sleeper().doze();
     }
     tokio::time::sleep(LONG).await;
     assert!(cluster.leader().is_none() && THREE.iter().all(|name| replica(&cluster, name).is_asleep()));
-    replica(&cluster, "n1").wake();
+    replica(&cluster, "n1").sleeper().wake();
     assert_eq!(cluster.add("n3", 2).await.unwrap(), 2);
     cluster.shutdown().await;
 }
