@@ -18,6 +18,7 @@ mod messages;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dist_agent_core::agents::Inspector;
 use dist_agent_core::state_machine::local_state::failures::Trace;
 use dist_agent_core::state_machine::registry::Registry;
 use dist_agent_core::{Agents, AgentsConfig, Caller, Delivery, Failure, NotDelivered, SinkAnswer};
@@ -84,7 +85,7 @@ async fn run(
     delivery: Delivery,
 ) -> Result<SinkAnswer, NotDelivered> {
     let call = TaskCall::parse(&delivery.payload).map_err(NotDelivered::Never)?;
-    let patience = agents.sink_patience(&name).unwrap_or(PATIENCE);
+    let patience = agents.registry().sink_patience(&name).unwrap_or(PATIENCE);
     let task = Task { runners: &runners, api: &api, agents: &agents, name: &name, delivery: &delivery, call: &call };
     task.check_then()?;
     let result = match tokio::time::timeout(patience.saturating_sub(TIMEOUT_MARGIN), task.attempts()).await {
@@ -100,7 +101,7 @@ async fn run(
             // The sink's own timeout is too near to wait for this.
             let (agents, id) = (agents.clone(), delivery.sender.clone());
             let trace = Trace { method: name.clone(), exception: reason.clone(), traceback: String::new() };
-            tokio::spawn(async move { agents.record_task_failure(&id, trace).await });
+            tokio::spawn(async move { Inspector::new(&agents).record_task_failure(&id, trace).await });
             Err(Failure::Other(reason))
         }
     };
@@ -240,7 +241,7 @@ impl Task<'_> {
 
     async fn record_failure(&self, exception: &str, traceback: String) {
         let trace = Trace { method: self.name.to_owned(), exception: exception.to_owned(), traceback };
-        self.agents.record_task_failure(&self.delivery.sender, trace).await;
+        Inspector::new(&self.agents).record_task_failure(&self.delivery.sender, trace).await;
     }
 
     fn count(&self, end: &'static str) {

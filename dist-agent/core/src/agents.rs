@@ -24,9 +24,7 @@ pub mod usage_reporter;
 pub(crate) mod active_agents;
 pub mod indexing;
 mod jobs;
-mod shard_load;
 mod converting;
-mod saving;
 pub(crate) mod saved_parts;
 pub mod saved_rows;
 pub mod delivery;
@@ -36,6 +34,7 @@ pub mod listening;
 pub mod finding;
 mod query_all;
 mod last_backup;
+mod saving;
 pub mod listing;
 mod restores;
 #[cfg(feature = "node")]
@@ -44,10 +43,11 @@ mod backup;
 pub mod saved_versions;
 pub mod history;
 mod ending;
-mod failures;
 pub mod keys;
 mod querying;
 pub(crate) mod command_execution;
+mod untyped;
+pub(crate) mod inspection;
 mod sent_keys;
 pub(crate) mod retiring;
 pub mod nodes;
@@ -55,9 +55,7 @@ pub mod app_classes;
 mod published_indexes;
 pub mod data_limit;
 mod watch;
-mod query_callers;
 pub mod replies;
-pub(crate) mod inspection;
 pub mod client_counts;
 pub mod request_counts;
 
@@ -66,7 +64,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dist_agent_api::{Code, RefusalReason};
+use dist_agent_api::RefusalReason;
 use parking_lot::Mutex;
 use quota::{Limiter, Rate, TakeError};
 use raft_fleet::batched_comm::Identity;
@@ -75,7 +73,6 @@ use raft_kv::{KeyedTypes, Keyspace, Kv, KvError};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use self::command_execution::CommandExecution;
 use crate::agent::Agent;
 use crate::agent::methods::Methods;
 use crate::agent::module::Module;
@@ -84,7 +81,7 @@ use crate::agents::delivery::EffectSender;
 use crate::agents::delivery::schedule::{SinkPauses, StuckEffects};
 use crate::agents::delivery::sink_gate::SinkGate;
 use crate::agents::nodes::{Nodes, Source};
-use crate::agents::request_counts::{RequestCounts, RequestKind, TypeTotals};
+use crate::agents::request_counts::{RequestCounts, TypeTotals};
 use crate::agents::usage_reporter::{QuotaReporter, ReportHealth};
 use crate::caller::Caller;
 use crate::config::AgentsConfig;
@@ -94,20 +91,25 @@ use crate::quotas::client::Quotas;
 use crate::quotas::state::{self, QuotaGroup};
 use crate::state_machine::hook_adapter::HookAdapter;
 use crate::state_machine::local_state::failed_timeouts::FailedTimeout;
+use crate::state_machine::local_state::failures::Group;
 use crate::state_machine::registry::Registry;
 use crate::stored::message::{AGENTS_KEYSPACE, AgentCell};
 use crate::stored::timers::TIMEOUT_RETRY_AFTER;
 
 pub use self::backup::{
-    CELL_VERSION, CELL_VERSIONS, MAX_RESTORED_BYTES, check_readable, other_cell_version, targets_of, too_large,
-    waiting_in,
+    CELL_VERSION, CELL_VERSIONS, MAX_RESTORED_BYTES, Restorer, check_readable, other_cell_version, targets_of,
+    too_large, waiting_in,
 };
-#[doc(hidden)]
-pub use self::command_execution::CommandDetails;
+pub use self::command_execution::{CommandDetails, encode_parsed};
+pub use self::converting::Conversions;
+pub use self::delivery::dead_letters::Outboxes;
+pub use self::finding::Searches;
+pub use self::history::Histories;
+pub use self::inspection::Inspector;
 pub use self::query_all::{AnswerPage, AnswerRow, QueryAll};
 pub use self::requests::{AgentCommandRequest, AgentEndRequest, AgentEraseRequest, AgentHandle, AgentQueryRequest};
-#[doc(hidden)]
-pub use self::saving::SavedAt;
+pub use self::saving::{SavedAt, Saver};
+pub use self::untyped::UntypedAgents;
 pub use self::watch::{AgentUpdate, AgentWatch, TypedWatch};
 pub use self::{query_all::PageRequest, querying::QueryOptions};
 
@@ -388,21 +390,6 @@ impl Agents {
         self.inner.nodes.published().modules().map(str::to_owned).collect()
     }
 
-    /// Returns the newest version of the module's commands that all nodes can run, or 0 if some node does not know the
-    /// module.
-    #[doc(hidden)]
-    pub fn version_for_all(&self, module: &str) -> u32 {
-        self.inner.nodes.published().known(module).map_or(0, |known| known.newest.0)
-    }
-
-    /// Adds the request counts that a client has reported. Ignores modules that this node does not know, so that a
-    /// client cannot fill the table of counters with arbitrary names.
-    #[doc(hidden)]
-    pub fn add_requests(&self, reported: &[TypeTotals]) {
-        let known = reported.iter().filter(|totals| self.inner.registry.module(&totals.module).is_some());
-        known.for_each(|totals| self.inner.counts.add(totals));
-    }
-
     /// Puts an upgrade on hold, or ends the hold. During a hold, neither dist-agent nor your modules write data in new
     /// formats. Commands keep the format that all nodes supported when the hold began. So you can still roll back to
     /// the previous program.
@@ -417,10 +404,6 @@ impl Agents {
     /// command takes 3 tokens, and a query takes 1. If the bucket has too few tokens, returns
     /// [`AgentError::RateLimited`] with the time to wait.
     pub fn check_rate(&self, id: &AgentId, rate: Rate, what: Cost) -> Result<(), AgentError> {
-        self.take_tokens(id, rate, what)
-    }
-
-    fn take_tokens(&self, id: &AgentId, rate: Rate, what: Cost) -> Result<(), AgentError> {
         self.inner.limiter.take_with_rate(id.stored(), what.tokens(), rate).map_err(|refused| match refused {
             TakeError::Wait { retry_after } => AgentError::RateLimited { id: Box::new(id.clone()), retry_after },
             TakeError::TooManyBuckets { .. } => AgentError::refusing(RefusalReason::RateBuckets, refused.to_string()),
@@ -428,97 +411,9 @@ impl Agents {
         })
     }
 
-    /// Applies the rate limit to a request. Uses the rate `given`, or the quota's rate if `given` is `None`. If neither
-    /// rate is set, there is no limit. Also refuses a command while a restore blocks the clients.
-    #[doc(hidden)]
-    pub async fn admit(
-        &self,
-        id: &AgentId,
-        given: Option<Rate>,
-        what: Cost,
-        timeout: Duration,
-    ) -> Result<(), AgentError> {
-        self.check_admission(id, given, what, timeout).await
-    }
-
-    /// Like [`Agents::admit`], with the cause of the error.
-    #[doc(hidden)]
-    pub async fn check_admission(
-        &self,
-        id: &AgentId,
-        given: Option<Rate>,
-        what: Cost,
-        timeout: Duration,
-    ) -> Result<(), AgentError> {
-        let rate = match (given, what) {
-            (Some(rate), Cost::Query) => Ok(Some(rate)),
-            _ => {
-                let terms = self.inner.quotas.terms(id.quota(), timeout).await.map_err(as_not_happened);
-                let terms = if what == Cost::Command { self.inner.quotas.unless_blocked(terms) } else { terms };
-                terms.map(|terms| given.or(terms.rate))
-            }
-        };
-        self.admit_at(id, rate, what, timeout)
-    }
-
-    /// Applies a rate limit, if there is one. `rate` is an error if the quota could not be read within `timeout`.
-    fn admit_at(
-        &self,
-        id: &AgentId,
-        rate: Result<Option<Rate>, AgentError>,
-        what: Cost,
-        timeout: Duration,
-    ) -> Result<(), AgentError> {
-        let admitted = rate.and_then(|rate| rate.map_or(Ok(()), |rate| self.take_tokens(id, rate, what)));
-        if let Err(error) = &admitted {
-            // Requests are normally counted when they are sent. This refused request is never sent, so count it here.
-            // If the quota group did not answer in time, record the whole timeout as the request's duration. Otherwise,
-            // record zero.
-            let took = if error.code() == Code::NoLeader { timeout } else { Duration::ZERO };
-            let kind = if what == Cost::Command { RequestKind::Command } else { RequestKind::Query };
-            self.inner.counts.count(id.module(), kind, took, &admitted);
-        }
-        admitted
-    }
-
-    /// The counters for the requests that entered the cluster through this process.
-    #[doc(hidden)]
-    pub fn requests(&self) -> &RequestCounts {
-        &self.inner.counts
-    }
-
-    /// Returns a summary of the agents whose effects are stuck. It covers the shards that this node leads.
-    #[doc(hidden)]
-    pub fn stuck_effects(&self) -> Option<StuckEffects> {
-        self.inner.stuck.lock().clone()
-    }
-
-    /// Returns a shard that this node leads, and whose counts of agents do not reach the quota group.
-    #[doc(hidden)]
-    pub fn failing_reports(&self) -> Option<usage_reporter::FailingReports> {
-        self.inner.report_health.lock().clone()
-    }
-
     #[doc(hidden)]
     pub fn registry(&self) -> &Registry {
         &self.inner.registry
-    }
-
-    /// Returns the agents whose timeouts keep failing. Covers only the shards that this node leads. The map is keyed by
-    /// `QUOTA/MODULE/KEY`, the key under which each agent is stored.
-    #[doc(hidden)]
-    pub fn failed_timeouts(&self) -> BTreeMap<String, FailedTimeout> {
-        let Some(kv) = self.kv() else { return BTreeMap::new() };
-        let led = kv.led_shards::<AgentCell>(AGENTS_KEYSPACE);
-        let is_led = |group: &str| led.iter().any(|shard| shard.group() == group);
-        let mut failed = self
-            .inner
-            .registry
-            .local
-            .failed_timeouts
-            .recent(kv.fleet().store().clock().wall(), TIMEOUT_RETRY_AFTER * 3);
-        failed.retain(|key, _| kv.shard_of(AGENTS_KEYSPACE, key).is_some_and(|group| is_led(&group)));
-        failed
     }
 
     /// Runs an encoded command once. With an idempotency key, the command runs only once even if another process sends
@@ -533,28 +428,7 @@ impl Agents {
     ) -> Result<Vec<u8>, AgentError> {
         let deadline = rafted_value::deadline_in(timeout);
         self.inner.quotas.check_unblocked(timeout).await?;
-        self.command_from(Caller::Program, id, command, key, left(deadline)).await
-    }
-
-    /// Like [`Agents::command_bytes`], for any caller. For a client, call [`Agents::admit`] first.
-    #[doc(hidden)]
-    pub async fn command_from(
-        &self,
-        caller: Caller,
-        id: &AgentId,
-        command: Vec<u8>,
-        key: Option<IdempotencyKey>,
-        timeout: Duration,
-    ) -> Result<Vec<u8>, AgentError> {
-        let module = self.inner.registered(id)?;
-        CommandExecution::new(&self.inner, (id, module), command, key, timeout).sent_by(caller).run().await
-    }
-
-    /// Reads the incarnation of a quota, which must exist. Also returns how much of `timeout` is left.
-    pub(crate) async fn incarnation(&self, quota: &str, timeout: Duration) -> Result<(u64, Duration), AgentError> {
-        let deadline = rafted_value::deadline_in(timeout);
-        let incarnation = self.inner.quotas.incarnation(quota, timeout).await?;
-        Ok((incarnation, deadline.saturating_duration_since(Instant::now())))
+        UntypedAgents::new(self).command_from(Caller::Program, id, command, key, left(deadline)).await
     }
 
     /// The keyspaces of this node; `None` in a process that is not a node.
@@ -577,7 +451,7 @@ impl Agents {
     ///
     /// A node first lets its running calls of sinks finish; see [`AgentsConfig::with_sink_stop_timeout`].
     pub async fn shutdown(&self) {
-        self.finish_sink_calls(Duration::ZERO).await;
+        LocalAgents::new(self).finish_sink_calls(Duration::ZERO).await;
         let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());
         tasks.shutdown().await;
         // Give the unused slots back to their quotas. Otherwise other nodes would have to wait until the slots expire.
@@ -593,6 +467,69 @@ impl Agents {
     }
 }
 
+/// The part of [`Agents`] that belongs to this process: its counters, failures, listeners and calls of sinks.
+#[derive(Clone, Copy)]
+pub struct LocalAgents<'a> {
+    agents: &'a Agents,
+}
+
+impl<'a> LocalAgents<'a> {
+    /// Borrows the needed handles of `agents`.
+    pub fn new(agents: &'a Agents) -> Self {
+        Self { agents }
+    }
+
+    /// Returns the newest version of the module's commands that all nodes can run, or 0 if some node does not know the
+    /// module.
+    pub fn version_for_all(self, module: &str) -> u32 {
+        self.agents.inner.nodes.published().known(module).map_or(0, |known| known.newest.0)
+    }
+
+    /// Adds the request counts that a client has reported. Ignores modules that this node does not know, so that a
+    /// client cannot fill the table of counters with arbitrary names.
+    pub fn add_requests(self, reported: &[TypeTotals]) {
+        let known = reported.iter().filter(|totals| self.agents.inner.registry.module(&totals.module).is_some());
+        known.for_each(|totals| self.agents.inner.counts.add(totals));
+    }
+
+    /// The counters for the requests that entered the cluster through this process.
+    pub fn requests(self) -> &'a RequestCounts {
+        &self.agents.inner.counts
+    }
+
+    /// Returns a summary of the agents whose effects are stuck. It covers the shards that this node leads.
+    pub fn stuck_effects(self) -> Option<StuckEffects> {
+        self.agents.inner.stuck.lock().clone()
+    }
+
+    /// Returns a shard that this node leads, and whose counts of agents do not reach the quota group.
+    pub fn failing_reports(self) -> Option<usage_reporter::FailingReports> {
+        self.agents.inner.report_health.lock().clone()
+    }
+
+    /// Returns the agents whose timeouts keep failing. Covers only the shards that this node leads. The map is keyed by
+    /// `QUOTA/MODULE/KEY`, the key under which each agent is stored.
+    pub fn failed_timeouts(self) -> BTreeMap<String, FailedTimeout> {
+        let Some(kv) = self.agents.kv() else { return BTreeMap::new() };
+        let led = kv.led_shards::<AgentCell>(AGENTS_KEYSPACE);
+        let is_led = |group: &str| led.iter().any(|shard| shard.group() == group);
+        let now = kv.fleet().store().clock().wall();
+        let mut failed = self.agents.inner.registry.local.failed_timeouts.recent(now, TIMEOUT_RETRY_AFTER * 3);
+        failed.retain(|key, _| kv.shard_of(AGENTS_KEYSPACE, key).is_some_and(|group| is_led(&group)));
+        failed
+    }
+
+    /// Returns this node's failures of one agent, or of all. Each group has at most `max_agents` agents.
+    pub fn local_failures(self, agent: Option<&str>, max_agents: usize) -> Vec<Group> {
+        let Inner { keyspace, registry, .. } = &*self.agents.inner;
+        let (failures, Some(fleet)) = (&registry.local.failures, self.agents.fleet()) else { return Vec::new() };
+        // Without a replica of an agent, this node would not learn of its erasure.
+        let is_here = |group: &str| fleet.replica_status(group).is_some();
+        failures.retain(|failure| keyspace.group_of(&failure.agent).is_none_or(|group| is_here(&group)));
+        failures.groups(agent, max_agents)
+    }
+}
+
 impl std::fmt::Debug for Agents {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Agents").field("modules", &self.modules()).finish_non_exhaustive()
@@ -601,12 +538,7 @@ impl std::fmt::Debug for Agents {
 
 impl Inner {
     pub(crate) fn registered(&self, id: &AgentId) -> Result<&'static dyn Module, AgentError> {
-        self.registry.module(id.module()).ok_or_else(|| self.unknown_module(id))
-    }
-
-    fn unknown_module(&self, id: &AgentId) -> AgentError {
-        let known = self.nodes.published().modules().map(str::to_owned).collect();
-        AgentError::UnknownModule { module: id.module().to_owned(), known }
+        self.registry.module(id.module()).ok_or_else(|| self.nodes.unknown_module(id.module()))
     }
 }
 
@@ -663,6 +595,12 @@ pub(crate) fn as_not_happened(error: impl Into<AgentError>) -> AgentError {
 /// program could send such an answer.
 pub(crate) fn unexpected_answer() -> AgentError {
     AgentError::unknown("unexpected answer from the shard: do all nodes run the same version?".to_owned())
+}
+
+/// Reads the incarnation of a quota, which must exist. Also returns how much of `timeout` is left.
+async fn incarnation_of(quotas: &Quotas, quota: &str, timeout: Duration) -> Result<(u64, Duration), AgentError> {
+    let deadline = rafted_value::deadline_in(timeout);
+    Ok((quotas.incarnation(quota, timeout).await?, left(deadline)))
 }
 
 fn not_found(id: &AgentId) -> AgentError {

@@ -13,7 +13,7 @@ use dist_agent_core::agent::listeners::{self, Tells};
 use dist_agent_core::agent::methods::description::Description;
 use dist_agent_core::agent::module::needs_rows_to_convert;
 use dist_agent_core::agent::versions::conversions::{read, read_command};
-use dist_agent_core::agents::Agents;
+use dist_agent_core::agents::encode_parsed;
 use dist_agent_core::generated::WAS_REMOVED;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::node_support::stored_reply::stored_reply;
@@ -167,7 +167,7 @@ impl<A: HttpAgent> Codec for TypedCodec<A> {
     }
 
     fn command(&self, json: &[u8], integers: Integers) -> Result<Vec<u8>, CodecError> {
-        Agents::encode_parsed::<A>(&parse::<A::Command>(json, integers)?).map_err(error)
+        encode_parsed::<A>(&parse::<A::Command>(json, integers)?).map_err(error)
     }
 
     fn stored_command(&self, version: u32, bytes: &[u8]) -> Option<String> {

@@ -11,6 +11,7 @@ use std::time::SystemTime;
 use dist_agent_api::RefusalReason;
 use dist_agent_api::bodies::{Problem, Severity};
 use dist_agent_app::pool::Stats;
+use dist_agent_core::agents::LocalAgents;
 use dist_agent_core::agents::request_counts::{FAILURES, TypeTotals};
 use dist_agent_core::error::refusal::Refused;
 use dist_agent_core::state_machine::local_state::effect_health::SinkBacklog;
@@ -49,13 +50,17 @@ impl Monitor {
         page.machine(&self.measurements, serving.as_deref());
         if let Some(serving) = &serving {
             let streams = self.streams.open();
-            page.put("dist_agent_stuck_effects", &[], serving.agents.stuck_effects().map_or(0, |stuck| stuck.agents));
+            page.put(
+                "dist_agent_stuck_effects",
+                &[],
+                LocalAgents::new(&serving.agents).stuck_effects().map_or(0, |stuck| stuck.agents),
+            );
             page.put("dist_agent_listeners", &[], streams.listeners);
             page.put("dist_agent_streams", &[], streams.all());
-            page.put("dist_agent_listened_agents", &[], serving.agents.listened_agents());
+            page.put("dist_agent_listened_agents", &[], LocalAgents::new(&serving.agents).listened_agents());
             page.disks(serving);
             page.backlogs(serving);
-            page.requests(&serving.agents.requests().totals());
+            page.requests(&LocalAgents::new(&serving.agents).requests().totals());
         }
         page.refusals();
         if let Some(Stats { wanted, alive, busy }) = self.app.as_ref().map(|pool| pool.stats()) {

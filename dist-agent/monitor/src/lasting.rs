@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use dist_agent_api::bodies::{BackupStatus, Problem};
-use dist_agent_core::agents::Agents;
+use dist_agent_core::agents::{Agents, Restorer, Saver};
 use dist_agent_core::error::refusal::Refused;
 use dist_agent_core::quotas::state::{Backups, Restores};
 use parking_lot::Mutex;
@@ -65,7 +65,7 @@ impl Lasting {
 
     /// Asks the cluster for its unfinished restores. If there is no answer in time, the previous answer counts.
     pub(crate) async fn of_restores(&self, agents: &Agents, timeout: Duration) -> Vec<Problem> {
-        if let Ok(restores) = agents.restores(timeout).await {
+        if let Ok(restores) = Restorer::new(agents).restores(timeout).await {
             *self.restores.lock() = restores;
         }
         restores::problems(&self.restores.lock())
@@ -73,7 +73,7 @@ impl Lasting {
 
     /// Asks the cluster for its backups. If there is no answer in time, the previous answer counts.
     pub(crate) async fn of_backups(&self, agents: &Agents, fleet: &Fleet, timeout: Duration) -> Vec<Problem> {
-        if let Ok(answer) = agents.backups(timeout).await {
+        if let Ok(answer) = Saver::new(agents).backups(timeout).await {
             *self.backups.lock() = Some(answer);
         }
         self.backups.lock().as_ref().map(|known| backups::problems(known, now_ms(fleet))).unwrap_or_default()

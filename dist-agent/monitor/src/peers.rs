@@ -13,8 +13,8 @@ use std::time::{Duration, SystemTime};
 
 use dist_agent_api::bodies::{FailureGroup, Problem, RangeRow, Sample};
 use dist_agent_api::time::rfc3339;
-use dist_agent_core::agents::client_counts;
 use dist_agent_core::agents::request_counts::TypeTotals;
+use dist_agent_core::agents::{LocalAgents, client_counts};
 use dist_agent_core::state_machine::local_state::failures::{Failure, Group};
 use futures_util::future::join_all;
 use raft_fleet::Fleet;
@@ -216,7 +216,7 @@ fn take_counts(monitor: &Monitor, incoming: Incoming) {
         return;
     }
     if let (Ok(counts), Some(serving)) = (decode::<Vec<TypeTotals>>(incoming.body()), monitor.serving()) {
-        serving.agents.add_requests(&counts);
+        LocalAgents::new(&serving.agents).add_requests(&counts);
         // The empty reply confirms to the client that its counts were added.
         let _ = incoming.reply_bytes(&[]);
     }
@@ -235,12 +235,14 @@ async fn answer(monitor: &Monitor, query: NodeQuery) -> Option<Vec<u8>> {
         NodeQuery::Problems => json(&own_problems(monitor)?),
         NodeQuery::Failures { agent } => {
             let agents = monitor.serving()?.agents.clone();
-            let groups = run_blocking(move || agents.local_failures(agent.as_deref(), MAX_FAILED_AGENTS)).await;
+            let groups =
+                run_blocking(move || LocalAgents::new(&agents).local_failures(agent.as_deref(), MAX_FAILED_AGENTS))
+                    .await;
             json(&Vec::from_iter(groups.into_iter().filter_map(failure_group)))
         }
         NodeQuery::FailureCount => {
             let agents = monitor.serving()?.agents.clone();
-            let groups = run_blocking(move || agents.local_failures(None, 0)).await;
+            let groups = run_blocking(move || LocalAgents::new(&agents).local_failures(None, 0)).await;
             json(&groups.iter().map(|group| group.count).sum::<u64>())
         }
     }

@@ -20,6 +20,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use dist_agent_api::bodies::{Problem, Severity};
 use dist_agent_api::time::rfc3339;
 use dist_agent_auth::followed_file::not_reloaded;
+use dist_agent_core::agents::LocalAgents;
 use dist_agent_core::agents::data_limit::{FullNode, Size, full_nodes};
 use dist_agent_core::agents::nodes::modules_of;
 use dist_agent_core::agents::usage_reporter::FailingReports;
@@ -132,7 +133,9 @@ pub(crate) fn of_cluster(serving: &Serving, is_current: bool) -> Vec<Problem> {
     let nodes = fleet.watch_nodes().borrow().clone();
     let groups = fleet.groups();
     let mut problems = Vec::from_iter(fleet.cluster_problems(is_current).into_iter().map(with_command));
-    problems.extend(old_programs(&nodes.nodes, &groups, |module| serving.agents.version_for_all(module) > 0));
+    problems.extend(old_programs(&nodes.nodes, &groups, |module| {
+        LocalAgents::new(&serving.agents).version_for_all(module) > 0
+    }));
     problems.extend(apps::missing(serving));
     let lacks_disks = serving.agents.nodes().published().lacks_disks();
     problems.extend(full_nodes(&fleet.nodes()).map(|full| full_node(&full, lacks_disks)));
@@ -148,7 +151,7 @@ pub(crate) fn of_this_node(serving: &Serving, measurements: &Measurements, strea
     let memory = low_memory(node, &measurements.usage());
     let slow = slow_disk(node, &measurements.sync_times());
     let effects = effects::of_this_node(serving, now).chain(backlogs::of_this_node(serving));
-    let timeouts = failed_timeouts(node, &serving.agents.failed_timeouts());
+    let timeouts = failed_timeouts(node, &LocalAgents::new(&serving.agents).failed_timeouts());
     let forms = changed_forms(node, &serving.agents.registry().local.other_forms.modules_since(LogTime::default()));
     let newer = newer_states(node, &serving.agents.registry().local.newer_states.modules_since(LogTime::default()));
     let certificates = measurements.certificates();
@@ -156,7 +159,7 @@ pub(crate) fn of_this_node(serving: &Serving, measurements: &Measurements, strea
     let fleet = serving.fleet();
     let upgrades = upgrades(node, &fleet.upgrade(), fleet.store().clock().wall());
     let replicas = replicas_setting(node, fleet.config().min_replicas(), fleet.min_replicas());
-    let counts = serving.agents.failing_reports().map(|failing| stale_counts(node, &failing, now));
+    let counts = LocalAgents::new(&serving.agents).failing_reports().map(|failing| stale_counts(node, &failing, now));
     let streams = refused_streams(node, streams);
     let recently = LogTime::from_millis(fleet.store().clock().wall().as_millis().saturating_sub(OLD_CRON_REPORTED_MS));
     let cron = old_cron_timers(node, &serving.agents.registry().local.old_cron_timers.modules_since(recently));

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use dist_agent_core::agents::LocalAgents;
 use futures_util::future::OptionFuture;
 use raft_kv::{DataMeter, run_blocking};
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -97,7 +98,8 @@ async fn sample(monitor: &Monitor, files: WatchedFiles) {
 }
 
 fn totals(monitor: &Monitor) -> Totals {
-    let types = monitor.serving().map(|serving| serving.agents.requests().totals()).unwrap_or_default();
+    let types =
+        monitor.serving().map(|serving| LocalAgents::new(&serving.agents).requests().totals()).unwrap_or_default();
     let Some(fleet) = monitor.fleet() else { return Totals { types, ..Totals::default() } };
     let store = fleet.store();
     Totals { types, log_bytes: Some(store.log_stats().bytes), sync_times: store.log_sync_times() }

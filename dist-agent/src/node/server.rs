@@ -11,7 +11,7 @@ use dist_agent_auth::followed_file::combine;
 use dist_agent_auth::{Clients, follow};
 use dist_agent_backup::serving::restores::OWN_CODE_ATTRIBUTE;
 use dist_agent_core::agents::data_limit::Size;
-use dist_agent_core::agents::{Agents, NodeOwner};
+use dist_agent_core::agents::{Agents, LocalAgents, NodeOwner, Restorer};
 use dist_agent_core::config::ConfigError;
 use dist_agent_core::local_node::LocalNode;
 use dist_agent_core::memory_limit::memory_limit;
@@ -244,7 +244,7 @@ impl Server {
         let errors = self.own_tasks.end().await;
         let serving = self.serving.borrow().clone();
         if let Some(serving) = serving {
-            serving.agents.finish_sink_calls(began.elapsed()).await;
+            LocalAgents::new(&serving.agents).finish_sink_calls(began.elapsed()).await;
         }
         errors
     }
@@ -323,7 +323,7 @@ async fn refused(starting: &mut JoinHandle<Result<(), ServerError>>) -> ServerEr
 /// Waits while a restore blocks the writes of clients, and during a drill.
 async fn until_live(agents: &Agents) {
     // With a timeout of zero, the check uses the last answer, and renews it in the background.
-    while agents.quotas().check_unblocked(Duration::ZERO).await.is_err() || agents.may_be_drill().await {
+    while agents.quotas().check_unblocked(Duration::ZERO).await.is_err() || Restorer::new(agents).may_be_drill().await {
         tokio::time::sleep(BLOCK_CHECK_INTERVAL).await;
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dist_agent::{AGENTS_KEYSPACE, Agent, Agents, AgentsConfig, Registry};
+use dist_agent_core::agents::LocalAgents;
 use raft_fleet::rafted_value::StoreConfig;
 use raft_kv::{KeyedTypes, Kv, Policy};
 use testkit::fleet::World;
@@ -24,7 +25,7 @@ impl Node {
     /// Simulates a crash: stops the node without handing over its leaderships or notifying other nodes.
     pub async fn crash(self) {
         self.kv.fleet().endpoint().shutdown().await;
-        self.agents.finish_sink_calls(Duration::MAX).await;
+        LocalAgents::new(&self.agents).finish_sink_calls(Duration::MAX).await;
         self.stop().await;
     }
 

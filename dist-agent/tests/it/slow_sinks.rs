@@ -9,6 +9,7 @@ use dist_agent::{
     Agent, AgentHandle, AgentId, Caller, Delivery, Effect, Moment, NotDelivered, Outcome, Registry, SinkAnswer,
     messages,
 };
+use dist_agent_core::agents::{Inspector, Outboxes, Restorer, Saver};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -328,16 +329,20 @@ async fn a_backlog_arrives_in_batches_and_again_with_the_same_keys_after_a_resto
     eventually("health counts the deliveries", Some(200), reported).await;
 
     let checkpoint = node.kv.take_checkpoint(Vec::new(), MINUTE).await.unwrap().unwrap().id;
-    let (_, cell) = agents.save_one(((checkpoint, None), true), key, TIMEOUT).await.unwrap().unwrap().remove(0);
+    let (_, cell) =
+        Saver::new(agents).save_one(((checkpoint, None), true), key, TIMEOUT).await.unwrap().unwrap().remove(0);
     let (mut pages, mut next) = (Vec::new(), Some(Vec::new()));
     while let Some(from) = next {
-        let (stamp, page, after) = agents.save_rows(checkpoint, (key, from), TIMEOUT).await.unwrap().unwrap();
+        let (stamp, page, after) =
+            Saver::new(agents).save_rows(checkpoint, (key, from), TIMEOUT).await.unwrap().unwrap();
         pages.push((stamp, page));
         next = after;
     }
     let drain = async || {
         *received.lock() = Some(Vec::new());
-        let left = async || agents.outbox(ann.id(), TIMEOUT).await.unwrap().map(|it| (it.waiting.len(), it.dead.len()));
+        let left = async || {
+            Outboxes::new(agents).outbox(ann.id(), TIMEOUT).await.unwrap().map(|it| (it.waiting.len(), it.dead.len()))
+        };
         eventually("only the bad delivery is left", Some((0, 1)), left).await;
         received.lock().take().unwrap()
     };
@@ -349,12 +354,12 @@ async fn a_backlog_arrives_in_batches_and_again_with_the_same_keys_after_a_resto
     texts.remove(190);
     assert!(first.iter().flatten().map(|item| &item.payload[..]).eq(texts.iter().map(String::as_bytes)));
 
-    assert!(agents.restore(key, cell.clone(), true, TIMEOUT).await.is_err(), "the rows are missing");
+    assert!(Restorer::new(agents).restore(key, cell.clone(), true, TIMEOUT).await.is_err(), "the rows are missing");
     for (stamp, page) in pages {
-        agents.restore_rows((key, stamp), page, true, TIMEOUT).await.unwrap();
+        Restorer::new(agents).restore_rows((key, stamp), page, true, TIMEOUT).await.unwrap();
     }
     for _ in 0..2 {
-        assert_eq!(agents.restore(key, cell.clone(), true, TIMEOUT).await, Ok(true));
+        assert_eq!(Restorer::new(agents).restore(key, cell.clone(), true, TIMEOUT).await, Ok(true));
     }
     assert_eq!(agents.send_dead_letters(ann.id(), TIMEOUT).await.unwrap().sent, 200);
     assert!(drain().await.concat() == first.concat());
@@ -424,7 +429,7 @@ async fn an_answer_with_if_exists_creates_no_agent_and_no_dead_letter() {
     ask(&nodes[0], "ann", &["dropped", "creates", "arrives"], None).await;
     let expected = ["creates", "arrives"].map(|text| format!("{text} from the sink \"model\""));
     eventually("two answers arrive", expected.to_vec(), async || notes(&nodes[0], "ann").await).await;
-    let stored = nodes[0].agents.stored(clerk(&nodes[0], "ann").id(), TIMEOUT).await.unwrap();
+    let stored = Inspector::new(&nodes[0].agents).stored(clerk(&nodes[0], "ann").id(), TIMEOUT).await.unwrap();
     assert_eq!((stored.effects_waiting, stored.dead_letters), (0, 0));
     stop_all(nodes).await;
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dist_agent_core::agents::QueryOptions;
+use dist_agent_core::agents::{QueryOptions, UntypedAgents};
 use dist_agent_core::{AgentError, AgentId, Agents, Caller};
 use rafted_value::Backoff;
 use tokio::time::Instant;
@@ -50,10 +50,11 @@ async fn send(
         };
         let (result, is_remembered) = if matches!(request, Request::Query(_)) {
             let options = QueryOptions { caller, rate: None, max_age: Duration::ZERO, timeout };
-            (agents.query_with(id, bytes, options).await, false)
+            (UntypedAgents::new(agents).query_with(id, bytes, options).await, false)
         } else {
             let key = if let Request::Command(_, key) = request { key.clone() } else { None };
-            let details = agents.command_in_detail((caller, id), (bytes, key), (false, false), timeout).await;
+            let details =
+                UntypedAgents::new(agents).command_in_detail((caller, id), (bytes, key), (false, false), timeout).await;
             details.map_or_else(|error| (Err(error), false), |details| (details.reply, details.is_repeated))
         };
         let retry_at = Instant::now() + backoff.step();

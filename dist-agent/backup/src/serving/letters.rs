@@ -2,6 +2,7 @@
 
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{HandleRestored, LetterChange, RestoredAgent, RestoredLetters};
+use dist_agent_core::agents::Outboxes;
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::effects::dead_letter::DeadLetter;
@@ -16,8 +17,7 @@ const AGENTS_AT_ONCE: usize = 128;
 pub async fn handle(node: &Node, asked: HandleRestored) -> Result<RestoredLetters, ApiError> {
     let from = asked.cursor.map(decoded::<Option<KeyPosition>>).transpose()?.flatten();
     let last_start = node.timeout() / 2;
-    let (mut found, next) = node
-        .agents
+    let (mut found, next) = Outboxes::new(&node.agents)
         .restored_letters(from.clone().map(KeyPosition::into_cursor), asked.restore_id, node.timeout())
         .await?;
     found.retain(|(id, _)| {
@@ -35,7 +35,9 @@ pub async fn handle(node: &Node, asked: HandleRestored) -> Result<RestoredLetter
                     break;
                 }
                 Some(change) => {
-                    node.agents.remove_letter(&id, letter, change == LetterChange::Send, node.timeout()).await?
+                    Outboxes::new(&node.agents)
+                        .remove_letter(&id, letter, change == LetterChange::Send, node.timeout())
+                        .await?
                 }
             };
         }

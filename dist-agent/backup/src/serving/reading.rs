@@ -23,7 +23,7 @@ use std::time::Duration;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{BackupQuery, Detail};
 use dist_agent_core::agents::saved_rows::missing_rows;
-use dist_agent_core::agents::{CELL_VERSION, SavedAt};
+use dist_agent_core::agents::{CELL_VERSION, Restorer, SavedAt, Saver};
 use dist_agent_core::blob::Blob;
 use dist_agent_core::node_support::backup::{Block, SavedKey};
 use dist_agent_core::node_support::http_error::ApiError;
@@ -137,7 +137,7 @@ pub async fn read(node: &Node, asked: BackupQuery) -> Result<(Block, Option<Stri
         asked.without.unwrap_or_default().split(',').map(|name| name.trim().to_owned()).collect();
     let position = asked.cursor.map(decoded::<Cursor>).transpose()?;
     let reading = async {
-        if position.is_none() && node.agents.restores(node.timeout()).await?.blocks_clients() {
+        if position.is_none() && Restorer::new(&node.agents).restores(node.timeout()).await?.blocks_clients() {
             return Err(ApiError::new(Code::WrongState, RESTORING));
         }
         let has_rows = !matches!(position, Some(Cursor::WithoutRows { .. }));
@@ -311,8 +311,8 @@ async fn block(
         NextBlock::Agents { from } => {
             let from = from.map(KeyPosition::into_cursor);
             let saved = match at {
-                Some(at) => node.agents.save_at(at, from, node.timeout()).await?,
-                None => Some(node.agents.save(from, node.timeout()).await?),
+                Some(at) => Saver::new(&node.agents).save_at(at, from, node.timeout()).await?,
+                None => Some(Saver::new(&node.agents).save(from, node.timeout()).await?),
             };
             let Some((mut agents, next)) = saved else { return Err(lost().await) };
             let is_large = |cell: &[u8]| cell.is_empty() || (has_rows && missing_rows(cell).is_some());

@@ -11,6 +11,7 @@
 
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{BeginRestore, EndRestore, RestoreState, UnfinishedRestores};
+use dist_agent_core::agents::{Inspector, Restorer};
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::quotas::state::{RestoreStep, Restores, UnfinishedRestore};
 use dist_agent_core::stored::message::AGENTS_KEYSPACE;
@@ -35,11 +36,11 @@ const WITHOUT_DRILL: &str = "If this cluster replaces the one that wrote the bac
 
 pub async fn begin(node: &Node, asked: BeginRestore) -> Result<RestoreState, ApiError> {
     let BeginRestore { name, partial, block_clients, accept_data, cluster, no_drill } = asked;
-    let (name, mut known) = (checked_name(name)?, node.agents.restores(node.timeout()).await?);
+    let (name, mut known) = (checked_name(name)?, Restorer::new(&node.agents).restores(node.timeout()).await?);
     // A restore that cannot write must not block the clients, who may have to delete data.
     node.agents.nodes().published().check_room()?;
     // In a new cluster, this waits for the newest data formats.
-    let formats = node.agents.require_drills(node.timeout() / 2).await;
+    let formats = Restorer::new(&node.agents).require_drills(node.timeout() / 2).await;
     let has_id = formats.is_ok() && !node.fleet().upgrade().is_held;
     let is_own = cluster.is_some() && cluster == node.cluster();
     let may_drill = !no_drill && !is_own && known.drill_since.is_none();
@@ -54,12 +55,12 @@ pub async fn begin(node: &Node, asked: BeginRestore) -> Result<RestoreState, Api
         }
         if data.is_none() && !known.is_awaited {
             let block = RestoreStep::Begin { name: CHECKING.to_owned(), is_whole: false, blocks_clients: true };
-            known = node.agents.change_restores(&[block], node.timeout()).await?;
+            known = Restorer::new(&node.agents).change_restores(&[block], node.timeout()).await?;
             data = any_data(node).await?;
         }
         if let Some(data) = data.as_ref().filter(|_| !partial && !accept_data) {
             if let Some(unblock) = end_of_check(&known) {
-                node.agents.change_restores(&[unblock], node.timeout()).await?;
+                Restorer::new(&node.agents).change_restores(&[unblock], node.timeout()).await?;
             }
             return Err(other_data(data, &known));
         }
@@ -73,29 +74,30 @@ pub async fn begin(node: &Node, asked: BeginRestore) -> Result<RestoreState, Api
     let (was_serving, blocks_clients) = (recorded.ends_with(SERVING), block_clients || !partial);
     steps.push(RestoreStep::Begin { name: recorded, is_whole: !partial, blocks_clients });
     steps.extend(end_of_check(&known));
-    let after = node.agents.change_restores(&steps, node.timeout()).await?;
+    let after = Restorer::new(&node.agents).change_restores(&steps, node.timeout()).await?;
     let id = find(&after, &name).filter(|_| has_id).map(id_of);
     Ok(RestoreState { was_serving, id, ..state(&after) })
 }
 
 pub async fn end(node: &Node, EndRestore { name }: EndRestore) -> Result<RestoreState, ApiError> {
-    let (name, known) = (name.map(checked_name).transpose()?, node.agents.restores(node.timeout()).await?);
+    let (name, known) =
+        (name.map(checked_name).transpose()?, Restorer::new(&node.agents).restores(node.timeout()).await?);
     let recorded = name.map(|name| find(&known, &name).map(|restore| restore.name.clone()).unwrap_or(name));
     let step = recorded.map_or(RestoreStep::EndAll, RestoreStep::End);
-    Ok(state(&node.agents.change_restores(&[step], node.timeout()).await?))
+    Ok(state(&Restorer::new(&node.agents).change_restores(&[step], node.timeout()).await?))
 }
 
 pub async fn go_live(node: &Node) -> Result<RestoreState, ApiError> {
-    let known = node.agents.restores(node.timeout()).await?;
+    let known = Restorer::new(&node.agents).restores(node.timeout()).await?;
     // Earlier data formats have no drill, and cannot store its end.
     if known.drill_since.is_none() {
         return Ok(state(&known));
     }
-    Ok(state(&node.agents.change_restores(&[RestoreStep::EndDrill], node.timeout()).await?))
+    Ok(state(&Restorer::new(&node.agents).change_restores(&[RestoreStep::EndDrill], node.timeout()).await?))
 }
 
 pub async fn unfinished(node: &Node) -> Result<UnfinishedRestores, ApiError> {
-    let restores = node.agents.restores(node.timeout()).await?.unfinished;
+    let restores = Restorer::new(&node.agents).restores(node.timeout()).await?.unfinished;
     Ok(UnfinishedRestores { names: restores.iter().map(|restore| given_name(restore).to_owned()).collect() })
 }
 
@@ -130,7 +132,7 @@ fn end_of_check(restores: &Restores) -> Option<RestoreStep> {
 /// Describes some data of the cluster. Tenants and keyspaces alone do not count, because programs create them at their
 /// start.
 async fn any_data(node: &Node) -> Result<Option<String>, ApiError> {
-    if let Some(id) = node.agents.any_used_agent(node.timeout()).await? {
+    if let Some(id) = Inspector::new(&node.agents).any_used_agent(node.timeout()).await? {
         return Ok(Some(format!("the agent {id}")));
     }
     for name in node.kv.keyspaces().await?.into_iter().map(|it| it.name).filter(|name| name != AGENTS_KEYSPACE) {

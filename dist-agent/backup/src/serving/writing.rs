@@ -5,7 +5,7 @@ mod typed;
 
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{CheckTypes, MAX_RELEASED_AT_ONCE, Release, RestoreCounts, RestoreQuery, TypeConflicts};
-use dist_agent_core::agents::{CELL_VERSIONS, other_cell_version};
+use dist_agent_core::agents::{CELL_VERSIONS, Restorer, other_cell_version};
 use dist_agent_core::blob::{Blob, BlobCommand};
 use dist_agent_core::error::AgentError;
 use dist_agent_core::id::AgentId;
@@ -59,7 +59,7 @@ pub async fn restore(node: &Node, query: RestoreQuery, mut block: Block) -> Resu
         Block::ExpiringKeys { keyspace, keys } => restore_keys(node, &keyspace, keys, replace).await?,
         Block::Agents { version, agents } => restore_agents(node, version, agents, (replace, hold), moment).await?,
         Block::Rows { agent, stamp, rows } => {
-            match node.agents.restore_rows((&agent, stamp), rows, replace, node.timeout()).await {
+            match Restorer::new(&node.agents).restore_rows((&agent, stamp), rows, replace, node.timeout()).await {
                 Err(error) if !is_final(error.code()) => return Err(error.into()),
                 // The agent's own block reports a final error, once.
                 _ => RestoreCounts::default(),
@@ -90,7 +90,8 @@ pub async fn release(node: &Node, Release { agents, send_effects, restore_id }: 
     }
     let ids =
         agents.iter().map(|id| AgentId::from_stored(id)).collect::<Result<Vec<_>, _>>().map_err(AgentError::from)?;
-    let releases = ids.iter().map(|id| node.agents.release(id, (send_effects, restore_id), node.timeout()));
+    let releases =
+        ids.iter().map(|id| Restorer::new(&node.agents).release(id, (send_effects, restore_id), node.timeout()));
     let released = futures_util::future::join_all(releases).await;
     let partly = |error| {
         ApiError::new(Code::UnknownOutcome, format!("not all agents are released: send the request again: {error}"))
@@ -123,7 +124,7 @@ async fn checked(node: &Node, block: &Block) -> RestoreCounts {
         }
         Block::Agents { agents, .. } => {
             for (key, cell) in agents {
-                match node.agents.check_restorable(key, cell).await {
+                match Restorer::new(&node.agents).check_restorable(key, cell).await {
                     Ok(()) => counts.restored += 1,
                     Err(error) => counts.failed.push(format!("{key}: {}", of_agent(error).message)),
                 }
@@ -176,7 +177,7 @@ async fn restore_quota(
     replace: bool,
 ) -> Result<bool, AgentError> {
     let quotas = node.agents.quotas();
-    node.agents.restore_key_scope(name, key_scope, node.timeout()).await?;
+    Restorer::new(&node.agents).restore_key_scope(name, key_scope, node.timeout()).await?;
     match quotas.get(name, node.timeout()).await {
         Ok(found) if !replace && (found.max_bytes.is_some() || !is_untouched(&found)) => return Ok(false),
         Ok(_) | Err(AgentError::QuotaNotFound { .. }) => {}
@@ -261,7 +262,7 @@ async fn restore_agents(
     #[cfg(feature = "workers")]
     let states = restore_states(node, states, how.0).await;
     let keys = Vec::from_iter(agents.iter().map(|(key, _)| key.clone()));
-    let written = node.agents.restore_block(agents, how, moment, node.timeout()).await;
+    let written = Restorer::new(&node.agents).restore_block(agents, how, moment, node.timeout()).await;
     let written = keys.into_iter().zip(written);
     #[cfg(feature = "workers")]
     let written = written.chain(states);

@@ -217,14 +217,16 @@ pub trait Module: Send + Sync {
 }
 
 impl dyn Module + '_ {
-    /// Like [`Module::check_caller`], for a query in the newest format.
-    pub(crate) fn check_query(&self, query: &[u8], caller: &Caller) -> Result<(), AgentError> {
+    /// Like [`Module::check_caller`], for a query in the newest format. Returns the caller to send with the query.
+    /// That is `Unknown` if the module has no use for a caller.
+    pub(crate) fn check_query<'c>(&self, query: &[u8], caller: &'c Caller) -> Result<&'c Caller, AgentError> {
+        let sent = if self.queries_have_caller() { caller } else { &Caller::Unknown };
         if caller.is_internal() {
-            return Ok(());
+            return Ok(sent);
         }
         let malformed = |reason| AgentError::malformed(self.name(), reason);
         match self.is_internal_query(query) {
-            Ok(false) => Ok(()),
+            Ok(false) => Ok(sent),
             Ok(true) => Err(malformed(format!("the method is internal, so {caller}")).because(Cause::InternalQuery)),
             Err(error) => Err(malformed(error.to_string())),
         }

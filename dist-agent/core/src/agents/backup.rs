@@ -2,19 +2,24 @@
 //! includes its state, timer and effects.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use dist_agent_api::Code;
 use futures_util::stream::{self, StreamExt as _};
-use raft_kv::{Precondition, run_blocking};
+use raft_kv::{Keyspace, Precondition, run_blocking};
 use rafted_value::Gate;
 
+use super::nodes::Nodes;
+use super::replies::refusal;
+use super::retiring::Retirements;
 use super::saved_versions::{check_conversions, modules_in};
-use super::{Agents, malformed, unexpected_answer};
+use super::{Agents, Inner, malformed, unexpected_answer};
 use crate::config::DEFAULT_TIMEOUT;
 use crate::error::AgentError;
 use crate::forms::CELL;
 use crate::id::AgentId;
+use crate::quotas::client::Quotas;
 use crate::state_machine::registry::Registry;
 use crate::stored::command::Command;
 pub use crate::stored::message::MAX_RESTORED_BYTES;
@@ -91,14 +96,29 @@ pub fn waiting_in(cell: &[u8]) -> (u64, u64) {
     (commands, outbox.waiting_count() - commands)
 }
 
-impl Agents {
+/// Writes the agents of a backup, and keeps the cluster's record of restores. It works only on a node.
+#[derive(Clone, Copy)]
+pub struct Restorer<'a> {
+    pub(super) keyspace: &'a Keyspace<AgentCell>,
+    pub(super) quotas: &'a Quotas,
+    pub(super) nodes: &'a Arc<Nodes>,
+    pub(super) registry: &'a Arc<Registry>,
+    pub(super) retirements: Retirements<'a>,
+}
+
+impl<'a> Restorer<'a> {
+    /// Borrows the needed handles of `agents`.
+    pub fn new(agents: &'a Agents) -> Self {
+        let Inner { keyspace, quotas, nodes, registry, .. } = &*agents.inner;
+        Self { keyspace, quotas, nodes, registry, retirements: Retirements::new(agents) }
+    }
+
     /// Returns an error if this agent cannot be restored in this cluster, for instance because some node cannot read
     /// its state.
-    #[doc(hidden)]
-    pub async fn check_restorable(&self, key: &str, cell: &[u8]) -> Result<(), AgentError> {
+    pub async fn check_restorable(self, key: &str, cell: &[u8]) -> Result<(), AgentError> {
         if (MAX_SENT_BYTES + 1..=MAX_RESTORED_BYTES).contains(&cell.len()) {
             let feature = format!("an agent of {} bytes", cell.len());
-            self.inner.nodes.require(RESTORES_IN_PARTS, &feature, DEFAULT_TIMEOUT).await.map_err(|error| {
+            self.nodes.require(RESTORES_IN_PARTS, &feature, DEFAULT_TIMEOUT).await.map_err(|error| {
                 // The other agents can still be restored.
                 if error.code() == Code::UpgradePending {
                     AgentError::TooLarge { reason: error.to_string() }
@@ -108,100 +128,43 @@ impl Agents {
             })?;
         }
         let module = AgentCell::history_group(key).unwrap_or_default();
-        let Some(gate) = self.inner.registry.runner_gates.get(module).copied() else {
-            return self.check_saved_agent(key, cell);
+        let Some(gate) = self.registry.runner_gates.get(module).copied() else {
+            return check_saved_agent(self.nodes, self.registry, key, cell);
         };
         let permit = gate.enter_query("", module).await;
-        let (agents, key, cell) = (self.clone(), key.to_owned(), cell.to_vec());
-        let checked = run_blocking(move || (agents.check_saved_agent(&key, &cell), drop(permit)).0).await;
+        let (nodes, registry, key, cell) = (self.nodes.clone(), self.registry.clone(), key.to_owned(), cell.to_vec());
+        let checked = run_blocking(move || (check_saved_agent(&nodes, &registry, &key, &cell), drop(permit)).0).await;
         // During an outage, a valid agent would seem malformed.
         gate.check().map_err(AgentError::not_happened).and(checked)
     }
 
-    /// Runs the module's code, which may block.
-    fn check_saved_agent(&self, key: &str, cell: &[u8]) -> Result<(), AgentError> {
-        let id = &AgentId::from_stored(key)?;
-        let malformed = |reason| malformed(id, reason);
-        if cell.is_empty() || cell.len() > MAX_RESTORED_BYTES {
-            return Err(AgentError::TooLarge { reason: too_large(cell.len()) });
-        }
-        let published = self.inner.nodes.published();
-        let saved = cell;
-        let cell = AgentCell::from_saved(cell).map_err(|error| malformed(error.to_string()))?;
-        let found = cell.version;
-        let known = published.known(id.module()).map_or(0, |known| known.newest.0);
-        if known == 0 {
-            return Err(self.inner.unknown_module(id));
-        }
-        let Some(state) = cell.stored() else { return Ok(()) };
-        if found > known {
-            return Err(malformed(format!(
-                "its state has version {found}, but some node only runs version {known}: upgrade that node first"
-            )));
-        }
-        if let Some((oldest, node)) = published.oldest_state(id.module()).filter(|(oldest, _)| found < *oldest) {
-            return Err(malformed(format!(
-                "its state has version {found}, and node {node} cannot read versions before {oldest}: start the \
-                 program that still has the attributes, or implement `Agent::upgrade` for version {found}"
-            )));
-        }
-        let module = self.inner.registered(id)?;
-        // A new state may still have rows and timers of a retired version.
-        if module.retired_before() > 1 && module.code_for(found).version() == module.version() {
-            check_conversions(&self.inner.registry, id, saved, &mut std::iter::empty()).map_err(malformed)?;
-        }
-        let read = module.check(id, state);
-        read.map_err(|error| malformed(format!("its state cannot be read: {error}")))
-    }
-
     /// Restores one agent. Its quota must exist. If the agent already exists and `replace` is `false`, keeps the
     /// existing agent and returns `false`.
-    #[doc(hidden)]
-    pub async fn restore(
-        &self,
-        key: &str,
-        cell: Vec<u8>,
-        replace: bool,
-        timeout: Duration,
-    ) -> Result<bool, AgentError> {
-        Ok(self.restore_one((key, cell), (replace, false), timeout).await?.is_written)
-    }
-
-    /// Like [`Agents::restore`], but *holds* the agent: its timeout and effects are paused until [`Agents::release`] is
-    /// called.
-    #[doc(hidden)]
-    pub async fn restore_held(
-        &self,
-        key: &str,
-        cell: Vec<u8>,
-        replace: bool,
-        timeout: Duration,
-    ) -> Result<Restored, AgentError> {
-        self.restore_one((key, cell), (replace, true), timeout).await
+    pub async fn restore(self, key: &str, cell: Vec<u8>, replace: bool, timeout: Duration) -> Result<bool, AgentError> {
+        let mut ends = self.restore_block(vec![(key.to_owned(), cell)], (replace, false), None, timeout).await;
+        Ok(ends.pop().ok_or_else(unexpected_answer)??.is_written)
     }
 
     /// Lets the timeout and the effects of a held agent continue. Does nothing if the agent is not held. With the id of a
-    /// `restore`, this needs [`Agents::require_drills`].
-    #[doc(hidden)]
+    /// `restore`, this needs [`Restorer::require_drills`].
     pub async fn release(
-        &self,
+        self,
         id: &AgentId,
         (sends_effects, restore): (bool, Option<u32>),
         timeout: Duration,
     ) -> Result<(), AgentError> {
         let command = Command::Release { sends_effects, restore };
-        self.inner.keyspace.command(id.as_stored(), command.into()).timeout(timeout).await?;
+        self.keyspace.command(id.as_stored(), command.into()).timeout(timeout).await?;
         Ok(())
     }
 
-    /// Like [`Agents::restore`] or [`Agents::restore_held`], for a block of a backup. Returns one result for each
-    /// agent, in the same order.
+    /// Like [`Restorer::restore`], for a block of a backup. Returns one result for each agent, in the same order. With
+    /// `hold`, the timeouts and effects of the agents are paused until [`Restorer::release`] is called.
     ///
     /// With the backup's `moment`, the written agents forget their later idempotency keys, because these commands are
     /// undone. Afterwards, restore the backup's idempotency keys.
-    #[doc(hidden)]
     pub async fn restore_block(
-        &self,
+        self,
         agents: Vec<(String, Vec<u8>)>,
         (replace, hold): (bool, bool),
         moment: Option<u64>,
@@ -217,8 +180,7 @@ impl Agents {
                 agent
             }));
         }
-        let mut replies =
-            self.inner.keyspace.restore_by_commands(commands, Precondition::None, timeout).await.into_iter();
+        let mut replies = self.keyspace.restore_by_commands(commands, Precondition::None, timeout).await.into_iter();
         let mut ends = Vec::new();
         for agent in checked {
             let sent = agent.and_then(|agent| {
@@ -230,27 +192,15 @@ impl Agents {
         stream::iter(ends).buffered(CHECKED_AT_ONCE).collect().await
     }
 
-    async fn restore_one(
-        &self,
-        (key, cell): (&str, Vec<u8>),
-        how: (bool, bool),
-        timeout: Duration,
-    ) -> Result<Restored, AgentError> {
-        self.restore_block(vec![(key.to_owned(), cell)], how, None, timeout)
-            .await
-            .pop()
-            .ok_or_else(unexpected_answer)?
-    }
-
     async fn before_restore(
-        &self,
+        self,
         (key, cell): (String, Vec<u8>),
         replace: bool,
         timeout: Duration,
     ) -> Result<(Checked, String, Restore), AgentError> {
         let id = AgentId::from_stored(&key)?;
         self.check_restorable(&key, &cell).await?;
-        let incarnation = self.inner.quotas.incarnation(id.quota(), timeout).await?;
+        let incarnation = self.quotas.incarnation(id.quota(), timeout).await?;
         let mut decoded = AgentCell::from_saved(&cell).map_err(|error| malformed(&id, error.to_string()))?;
         let (modules, saved_bytes) = (modules_in(&id, &decoded), cell.len());
         let letters = decoded.outbox.iter_mut().flat_map(|outbox| &mut outbox.dead);
@@ -259,32 +209,69 @@ impl Agents {
             false => cell,
         };
         for module in &modules {
-            self.expect_old_data(module).await?;
+            self.retirements.expect_old_data(module).await?;
         }
         // Use the size that has passed the gate. A command has room for the marks of the letters, too.
         let cell = match saved_bytes {
             ..=MAX_SENT_BYTES => cell,
-            _ => Restore::staged_cell(self.inner.keyspace.stage_value(&key, &cell, timeout).await?),
+            _ => Restore::staged_cell(self.keyspace.stage_value(&key, &cell, timeout).await?),
         };
         Ok(((id, modules), key, Restore { incarnation, cell, replace }))
     }
 
-    async fn after_restore(&self, sent: Result<(Checked, AgentReply), AgentError>) -> Result<Restored, AgentError> {
+    async fn after_restore(self, sent: Result<(Checked, AgentReply), AgentError>) -> Result<Restored, AgentError> {
         let ((id, modules), reply) = sent?;
         for module in &modules {
-            self.expect_old_data(module).await?;
+            self.retirements.expect_old_data(module).await?;
         }
+        let has_retired = self.registry.module(id.module()).is_some_and(|module| module.retired_before() > 1);
         match reply {
             AgentReply::Restored { is_written } => Ok(Restored { is_written, was_changed: false, is_held: false }),
             AgentReply::RestoredHeld(restored) => Ok(restored),
             // `restore_rows` may have refused a page.
-            AgentReply::Refused(Refusal::Malformed(reason)) if self.inner.registered(&id)?.retired_before() > 1 => {
+            AgentReply::Refused(Refusal::Malformed(reason)) if has_retired => {
                 let advice = "Rows of a retired version are refused, and need the program that has the attributes";
                 Err(malformed(&id, format!("{reason}. {advice}")))
             }
-            reply => Err(self.refusal(&id, reply)),
+            reply => Err(refusal(self.quotas, &id, reply)),
         }
     }
+}
+
+/// Runs the module's code, which may block.
+fn check_saved_agent(nodes: &Nodes, registry: &Registry, key: &str, cell: &[u8]) -> Result<(), AgentError> {
+    let id = &AgentId::from_stored(key)?;
+    let malformed = |reason| malformed(id, reason);
+    if cell.is_empty() || cell.len() > MAX_RESTORED_BYTES {
+        return Err(AgentError::TooLarge { reason: too_large(cell.len()) });
+    }
+    let published = nodes.published();
+    let saved = cell;
+    let cell = AgentCell::from_saved(cell).map_err(|error| malformed(error.to_string()))?;
+    let found = cell.version;
+    let known = published.known(id.module()).map_or(0, |known| known.newest.0);
+    if known == 0 {
+        return Err(nodes.unknown_module(id.module()));
+    }
+    let Some(state) = cell.stored() else { return Ok(()) };
+    if found > known {
+        return Err(malformed(format!(
+            "its state has version {found}, but some node only runs version {known}: upgrade that node first"
+        )));
+    }
+    if let Some((oldest, node)) = published.oldest_state(id.module()).filter(|(oldest, _)| found < *oldest) {
+        return Err(malformed(format!(
+            "its state has version {found}, and node {node} cannot read versions before {oldest}: start the \
+                 program that still has the attributes, or implement `Agent::upgrade` for version {found}"
+        )));
+    }
+    let module = registry.module(id.module()).ok_or_else(|| nodes.unknown_module(id.module()))?;
+    // A new state may still have rows and timers of a retired version.
+    if module.retired_before() > 1 && module.code_for(found).version() == module.version() {
+        check_conversions(registry, id, saved, &mut std::iter::empty()).map_err(malformed)?;
+    }
+    let read = module.check(id, state);
+    read.map_err(|error| malformed(format!("its state cannot be read: {error}")))
 }
 
 #[cfg(test)]
@@ -321,7 +308,7 @@ mod tests {
         let timeout = Duration::from_secs(20);
         let agents = Agents::builder("n1").in_memory().agent::<Note>().start().await.unwrap();
         agents.agent::<Note>("default", "a").unwrap().command("hi".to_owned()).timeout(timeout).await.unwrap();
-        let (saved, _) = agents.save(None, timeout).await.unwrap();
+        let (saved, _) = crate::agents::Saver::new(&agents).save(None, timeout).await.unwrap();
         let cell = AgentCell::from_saved(&saved[0].1).unwrap();
         let with = |version, state: Option<Vec<u8>>| AgentCell { version, state, ..cell.clone() }.to_saved().unwrap();
         let rows = [
@@ -332,13 +319,16 @@ mod tests {
             ("default/other/b", with(3, cell.state.clone()), "\"other\" is not known"),
         ];
         for (key, cell, expected) in rows {
-            let error = agents.restore(key, cell, false, timeout).await.unwrap_err().to_string();
+            let error = Restorer::new(&agents).restore(key, cell, false, timeout).await.unwrap_err().to_string();
             assert!(error.contains(expected), "{key}: {error}");
         }
-        assert_eq!(agents.restore("default/note/c", saved[0].1.clone(), false, timeout).await, Ok(true));
+        assert_eq!(
+            Restorer::new(&agents).restore("default/note/c", saved[0].1.clone(), false, timeout).await,
+            Ok(true)
+        );
         let keys = ["default/note/d", "none/note/e", "default/note/c", "default/other/f", "default/note/g"];
         let block = Vec::from(keys.map(|key| (key.to_owned(), saved[0].1.clone())));
-        let results = agents.restore_block(block, (false, false), None, timeout).await;
+        let results = Restorer::new(&agents).restore_block(block, (false, false), None, timeout).await;
         let written = Vec::from_iter(results.into_iter().map(|result| result.ok().map(|done| done.is_written)));
         assert_eq!(written, [Some(true), None, Some(false), None, Some(true)]);
         let note = agents.agent::<Note>("default", "c").unwrap();

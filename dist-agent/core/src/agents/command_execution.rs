@@ -10,13 +10,14 @@ use std::time::Duration;
 
 use dist_agent_api::{Code, RefusalReason};
 use raft_kv::request::{CommandRequest, VersionedReply};
-use raft_kv::{HashRange, KvError, PROGRAM, Permit, fingerprint};
+use raft_kv::{HashRange, Keyspace, KvError, PROGRAM, Permit, fingerprint};
 use rafted_value::Backoff;
 use rafted_value::error::UnknownOutcome;
 use tokio::time::Instant;
 use tracing::{Instrument as _, debug_span};
 
 use self::former_hashes::FormerHashes;
+pub use self::former_hashes::encode_parsed;
 pub use self::turn::CommandDetails;
 use self::turn::Pacing;
 use super::replies::replied;
@@ -436,7 +437,8 @@ impl<'a> CommandExecution<'a> {
                 if let Some(end) = self.effect.as_ref().and_then(|effect| earlier_end(effect.id, &error)) {
                     return Ok(Attempt::EffectEnded(end));
                 }
-                return Err(Box::pin(refused(error, self.key.as_ref(), (self.agents, self.id), self.left())).await);
+                let target = (&self.agents.keyspace, self.id);
+                return Err(Box::pin(refused(error, self.key.as_ref(), target, self.left())).await);
             }
         };
         let activated = !ran.repeated && matches!(ran.reply, AgentReply::Ran { activated: true, .. });
@@ -526,7 +528,7 @@ impl<'a> CommandExecution<'a> {
             AgentReply::Refused(Refusal::SlotExpired { log_time }) => Ok(Attempt::NeedsSlot { log_time }),
             AgentReply::Refused(Refusal::OldIncarnation) => Ok(Attempt::QuotaChanged),
             AgentReply::Refused(Refusal::TooLate) if self.answers.is_some() => Ok(Attempt::Replied(Vec::new())),
-            AgentReply::Refused(Refusal::UnknownModule) => Err(self.agents.unknown_module(self.id)),
+            AgentReply::Refused(Refusal::UnknownModule) => Err(self.agents.nodes.unknown_module(self.id.module())),
             reply => {
                 if let AgentReply::Ran { .. } | AgentReply::Declined(_) = reply {
                     if let AgentReply::Ran { activated: true, .. } = reply {
@@ -618,11 +620,11 @@ fn put_back(slot: Option<Box<Slot>>) {
 pub(crate) async fn refused(
     error: KvError,
     key: Option<&IdempotencyKey>,
-    (agents, id): (&Inner, &AgentId),
+    (keyspace, id): (&Keyspace<AgentCell>, &AgentId),
     timeout: Duration,
 ) -> AgentError {
     match (error, key) {
-        (KvError::TooManyClients, Some(key)) => key.no_room(&agents.keyspace, id.as_stored(), timeout).await,
+        (KvError::TooManyClients, Some(key)) => key.no_room(keyspace, id.as_stored(), timeout).await,
         (KvError::SerialTooOld { .. }, Some(key)) => AgentError::SerialTooOld { key: key.clone() },
         (KvError::AlreadyDone { .. } | KvError::Unknown(UnknownOutcome::ReplyGone), Some(key)) => {
             AgentError::AlreadyDone { key: key.clone() }

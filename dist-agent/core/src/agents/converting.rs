@@ -16,14 +16,14 @@ use std::time::Duration;
 use dist_agent_api::conversion::{Conversion, Convert, OldCount, PendingAgent};
 use futures_util::future::join_all;
 use raft_fleet::Fleet;
-use raft_kv::{KeyAnswer, KeyHash, KvError, PrefixCursor, SavedReply};
+use raft_kv::{KeyAnswer, KeyHash, Keyspace, KvError, PrefixCursor, SavedReply};
 use rafted_value::{LogTime, decode};
 use tokio::time::Instant;
 
-use super::history::ALL_MODULES;
-use super::nodes::retirements_of;
-use super::retiring::has_old_versions;
-use super::{Agents, as_not_happened, invalid, unexpected_answer};
+use super::history::{ALL_MODULES, settings_and_time};
+use super::nodes::{Nodes, retirements_of};
+use super::retiring::{Retirements, has_old_versions};
+use super::{Agents, Inner, as_not_happened, invalid, unexpected_answer};
 use crate::agent::module::{Module, catch_panic};
 use crate::agent::versions::conversions::split_reply;
 use crate::error::AgentError;
@@ -31,6 +31,7 @@ use crate::error::cause::Cause;
 use crate::id::AgentId;
 use crate::state_machine::converting::oldest_in;
 use crate::state_machine::local_state::retirements::Retirement;
+use crate::state_machine::registry::Registry;
 use crate::stored::command::Command;
 use crate::stored::conversion::{OldBatch, OldData, OldKind, RowPlace};
 use crate::stored::effects::EffectKind;
@@ -72,7 +73,7 @@ impl Agents {
         let mut progress = None;
         loop {
             let request = Convert { module: module.to_owned(), check: false, force, progress };
-            let next = self.conversion_step(request, timeout).await?;
+            let next = Conversions::new(self).conversion_step(request, timeout).await?;
             if next.stage == ENDED {
                 if next.messages > 0 {
                     tracing::warn!(module, count = next.messages, "old messages for listeners are not converted");
@@ -82,27 +83,42 @@ impl Agents {
             progress = Some(next);
         }
     }
+}
+
+/// Converts the data of modules to their newest versions, step by step. It works only on a node.
+#[derive(Clone, Copy)]
+pub struct Conversions<'a> {
+    keyspace: &'a Keyspace<AgentCell>,
+    nodes: &'a Nodes,
+    registry: &'a Registry,
+    retirements: Retirements<'a>,
+}
+
+impl<'a> Conversions<'a> {
+    /// Borrows the needed handles of `agents`.
+    pub fn new(agents: &'a Agents) -> Self {
+        let Inner { keyspace, nodes, registry, .. } = &*agents.inner;
+        Self { keyspace, nodes, registry, retirements: Retirements::new(agents) }
+    }
 
     /// The modules whose program still reads older versions.
-    #[doc(hidden)]
-    pub fn convertible_modules(&self) -> Vec<String> {
-        let all = self.inner.registry.modules().filter_map(|name| self.inner.registry.module(name));
+    pub fn convertible_modules(self) -> Vec<String> {
+        let all = self.registry.modules().filter_map(|name| self.registry.module(name));
         let old = all.filter(|module| has_old_versions(*module) && module.retired_before() < module.version());
         old.map(|module| module.name().to_owned()).collect()
     }
 
     /// Takes one step of a conversion. Repeat the request with the result, until its stage is `ended`.
-    #[doc(hidden)]
-    pub async fn conversion_step(&self, request: Convert, timeout: Duration) -> Result<Conversion, AgentError> {
+    pub async fn conversion_step(self, request: Convert, timeout: Duration) -> Result<Conversion, AgentError> {
         let Convert { module: name, check, force, progress } = request;
-        let Some(module) = self.inner.registry.module(&name).filter(|module| has_old_versions(*module)) else {
+        let Some(module) = self.registry.module(&name).filter(|module| has_old_versions(*module)) else {
             let known = self.convertible_modules();
             return Err(invalid(&name, format!("it has no older versions to convert: give one of {known:?}")));
         };
         let version = module.version();
         let mut progress =
             progress.unwrap_or_else(|| Conversion { stage: COUNTING.into(), version, ..Conversion::default() });
-        let published = self.inner.nodes.latest(timeout).await;
+        let published = self.nodes.latest(timeout).await;
         let obstacle = match published.known(&name).map(|known| &known.newest) {
             _ if progress.version != version => Some("the nodes run different programs: upgrade them".to_owned()),
             _ if check && progress.pass == 0 && [COUNTING, REPLIES].contains(&progress.stage.as_str()) => None,
@@ -116,14 +132,14 @@ impl Agents {
             let reason = format!("the module {name:?} cannot be converted, because {obstacle}, or");
             return Err(Cause::UPGRADE_PENDING.not_happened(reason));
         }
-        let step = Step { agents: self, fleet: self.own_node(&name)?, module, timeout };
+        let step = Step { conversions: self, fleet: self.retirements.own_node(&name)?, module, timeout };
         step.take(&mut progress, check, force).await.map_err(as_not_happened)?;
         Ok(progress)
     }
 }
 
 struct Step<'a> {
-    agents: &'a Agents,
+    conversions: Conversions<'a>,
     fleet: &'a Fleet,
     module: &'static dyn Module,
     timeout: Duration,
@@ -159,13 +175,16 @@ impl Step<'_> {
     }
 
     fn entry(&self) -> Retirement {
-        self.agents.inner.nodes.published().retirement(self.module.name())
+        self.conversions.nodes.published().retirement(self.module.name())
     }
 
     /// Changes the record, which must have had the round of `entry`.
     async fn record(&self, progress: &mut Conversion, entry: Retirement) -> Result<(), AgentError> {
         progress.round = entry.round + 1;
-        self.agents.set_retirement(self.module.name(), Retirement { round: progress.round, ..entry }).await
+        self.conversions
+            .retirements
+            .set_retirement(self.module.name(), Retirement { round: progress.round, ..entry })
+            .await
     }
 
     /// Waits until all nodes have stored the round, and reports those that have not.
@@ -197,7 +216,7 @@ impl Step<'_> {
 
     /// Counts a page of remembered replies. Returns whether it was the last one.
     async fn count_replies(&self, progress: &mut Conversion) -> Result<bool, AgentError> {
-        let page = self.agents.inner.keyspace.save_requests(None, &progress.next_reply, self.timeout).await?;
+        let page = self.conversions.keyspace.save_requests(None, &progress.next_reply, self.timeout).await?;
         let (page, next) = page.ok_or_else(unexpected_answer)?;
         let (mut replies, began) = (SavedReply::all(&page), Instant::now());
         replies.sort_unstable_by_key(SavedReply::key_hash);
@@ -221,7 +240,7 @@ impl Step<'_> {
     /// Returns the names on a page of agents, and the first hash after that page.
     async fn agents_from(&self, hash: KeyHash) -> Result<(Vec<String>, u64), AgentError> {
         let query = AgentQuery::CheckExists { incarnation: 0 };
-        let page = self.agents.inner.keyspace.scan_prefix("", query, PrefixCursor::AtHash(hash), AGENTS_PER_PAGE);
+        let page = self.conversions.keyspace.scan_prefix("", query, PrefixCursor::AtHash(hash), AGENTS_PER_PAGE);
         let (answers, next) = page.timeout(self.timeout).await?;
         let (position, after) = place_of(next);
         Ok((answers.into_iter().map(|(agent, _)| agent).collect(), position + u64::from(after.is_some())))
@@ -260,7 +279,7 @@ impl Step<'_> {
     /// Describes the old data that is never converted, but expires.
     async fn unexpired(&self, entry: Retirement, replies: u64, now: LogTime) -> Result<Vec<String>, AgentError> {
         let [converted_at, replies_until] = [entry.converted_at, entry.replies_until].map(LogTime::from_millis);
-        let settings = self.agents.history_settings(self.timeout).await?;
+        let (settings, _) = settings_and_time(self.conversions.keyspace, self.timeout).await?;
         let find = |module: &str| settings.iter().find(|setting| setting.module == module);
         let history = find(self.module.name()).or(find(ALL_MODULES));
         let history = history.filter(|setting| setting.earliest.is_some_and(|earliest| earliest < converted_at));
@@ -326,7 +345,7 @@ impl Step<'_> {
     async fn read_page(&self, progress: &mut Conversion, hash: KeyHash) -> Result<(), AgentError> {
         let from = progress.after.take().map_or(PrefixCursor::AtHash(hash), PrefixCursor::AfterKey);
         let query = AgentQuery::CountOld(self.batch(RowPlace::default()));
-        let page = self.agents.inner.keyspace.scan_prefix("", query, from, AGENTS_PER_PAGE);
+        let page = self.conversions.keyspace.scan_prefix("", query, from, AGENTS_PER_PAGE);
         let (answers, next) = page.timeout(self.timeout).await?;
         (progress.position, progress.after) = place_of(next);
         for (agent, answer) in answers {
@@ -353,18 +372,18 @@ impl Step<'_> {
     }
 
     async fn run_batch(&self, pending: &PendingAgent, converts: bool) -> Result<Found, AgentError> {
-        let (inner, key) = (&self.agents.inner, pending.agent.as_str());
+        let (Conversions { keyspace, nodes, .. }, key) = (self.conversions, pending.agent.as_str());
         let batch = self.batch(RowPlace { collection: pending.collection.clone(), key: pending.row.clone() });
         if !converts {
             return Ok(self.ask(key, AgentQuery::CountOld(batch)).await?.map_or(Ok(OldData::default()), counted));
         }
-        inner.nodes.published().check_room()?;
+        nodes.published().check_room()?;
         let id = AgentId::from_stored(key)?;
         if pending.effects || id.module() != self.module.name() {
             return self.convert_effects(&id).await;
         }
-        let permit = inner.keyspace.admit_bulk(key, 0, self.timeout).await?;
-        let command = inner.keyspace.command(key, Command::Convert(batch).into()).admitted(permit);
+        let permit = keyspace.admit_bulk(key, 0, self.timeout).await?;
+        let command = keyspace.command(key, Command::Convert(batch).into()).admitted(permit);
         Ok(match command.timeout(self.timeout).await? {
             AgentReply::Ran { reply, .. } => counted(AgentAnswer::Answer(reply)),
             AgentReply::Refused(Refusal::NotFound) => Ok(OldData::default()),
@@ -376,7 +395,7 @@ impl Step<'_> {
     }
 
     async fn ask(&self, key: &str, query: AgentQuery) -> Result<Option<AgentAnswer>, AgentError> {
-        match self.agents.inner.keyspace.query(key, query).timeout(self.timeout).await {
+        match self.conversions.keyspace.query(key, query).timeout(self.timeout).await {
             Err(KvError::KeyNotFound { .. }) => Ok(None),
             answer => Ok(Some(answer?)),
         }
@@ -411,12 +430,7 @@ impl Step<'_> {
             }
         }
         for pairs in commands {
-            self.agents
-                .inner
-                .keyspace
-                .command(key, Command::ReplaceEffects(pairs).into())
-                .timeout(self.timeout)
-                .await?;
+            self.conversions.keyspace.command(key, Command::ReplaceEffects(pairs).into()).timeout(self.timeout).await?;
         }
         Ok(Ok(found))
     }

@@ -13,7 +13,9 @@ use tokio::time::Instant;
 
 use super::command_execution::refused;
 use super::request_counts::RequestKind;
-use super::{Agents, as_not_happened, left, not_found, unexpected_answer};
+use super::{
+    Agents, Inner, Inspector, UntypedAgents, as_not_happened, incarnation_of, left, not_found, unexpected_answer,
+};
 use crate::agents::sent_keys::{SentKey, send_once};
 use crate::draining::Drain;
 use crate::error::{AgentError, IdempotencyKey};
@@ -31,29 +33,13 @@ const FINGERPRINT_INPUT: &[u8] = b"end the agent\n";
 const NEVER: Precondition = Precondition::VersionIs(0);
 
 impl Agents {
-    /// Deletes an agent with its timers. This method waits until the agent's pending effects are carried out, and fails
-    /// if the agent has dead letters. With `force`, it drops both. An agent that has removed its own state counts as
-    /// existing while it has effects.
-    #[doc(hidden)]
-    pub async fn end(
-        &self,
-        id: &AgentId,
-        key: Option<IdempotencyKey>,
-        force: bool,
-        timeout: Duration,
-    ) -> Result<(), AgentError> {
-        let began = Instant::now();
-        let ended = self.end_until(id, key, force, rafted_value::deadline_after(began, timeout)).await;
-        self.inner.counts.count(id.module(), RequestKind::Command, began.elapsed(), &ended);
-        ended
-    }
-
     /// Deletes all agents of a quota, or of one module in it, and returns their number. This method first waits until
     /// their pending effects are carried out, and fails if one of them has dead letters. Stop their callers beforehand:
     /// agents that are created meanwhile may survive, and effects that are made meanwhile may be dropped.
     pub async fn remove_all(&self, quota: &str, module: Option<&str>, timeout: Duration) -> Result<u64, AgentError> {
         let (prefix, deadline) = (AgentId::prefix(quota, module)?, rafted_value::deadline_in(timeout));
-        let (incarnation, _) = self.inner.quotas.unless_blocked(self.incarnation(quota, timeout).await)?;
+        let (incarnation, _) =
+            self.inner.quotas.unless_blocked(incarnation_of(&self.inner.quotas, quota, timeout).await)?;
         Drain::new(&self.inner.keyspace, incarnation, deadline).agents(&prefix).await?;
         self.force_remove_all(quota, module, left(deadline)).await
     }
@@ -66,40 +52,40 @@ impl Agents {
         timeout: Duration,
     ) -> Result<u64, AgentError> {
         let prefix = AgentId::prefix(quota, module)?;
-        let (_, left) = self.inner.quotas.unless_blocked(self.incarnation(quota, timeout).await)?;
+        let (_, left) = self.inner.quotas.unless_blocked(incarnation_of(&self.inner.quotas, quota, timeout).await)?;
         Ok(self.inner.keyspace.remove_prefix(&prefix).timeout(left).await?)
     }
+}
 
-    /// Whether an agent is stored, although no node has its module.
-    #[doc(hidden)]
-    pub async fn is_orphan(&self, id: &AgentId, timeout: Duration) -> Result<bool, AgentError> {
-        if self.inner.nodes.published().known(id.module()).is_some() {
-            return Ok(false);
-        }
-        match self
-            .inner
-            .keyspace
-            .query(id.as_stored(), AgentQuery::CheckExists { incarnation: 0 })
-            .timeout(timeout)
-            .await
-        {
-            Ok(_) => Ok(true),
-            Err(KvError::KeyNotFound { .. }) => Ok(false),
-            Err(error) => Err(as_not_happened(error)),
-        }
+impl UntypedAgents<'_> {
+    /// Deletes an agent with its timers. This method waits until the agent's pending effects are carried out, and fails
+    /// if the agent has dead letters. With `force`, it drops both. An agent that has removed its own state counts as
+    /// existing while it has effects.
+    pub async fn end(
+        self,
+        id: &AgentId,
+        key: Option<IdempotencyKey>,
+        force: bool,
+        timeout: Duration,
+    ) -> Result<(), AgentError> {
+        let began = Instant::now();
+        let ended = self.end_until(id, key, force, rafted_value::deadline_after(began, timeout)).await;
+        self.agents.inner.counts.count(id.module(), RequestKind::Command, began.elapsed(), &ended);
+        ended
     }
 
     async fn end_until(
-        &self,
+        self,
         id: &AgentId,
         key: Option<IdempotencyKey>,
         force: bool,
         deadline: Instant,
     ) -> Result<(), AgentError> {
-        let terms = self.inner.quotas.terms(id.quota(), left(deadline)).await.map_err(as_not_happened);
-        let Terms { incarnation, key_scope, .. } = self.inner.quotas.unless_blocked(terms)?;
-        let sent_key = || key.as_ref().map(|key| SentKey::new(key, None, key_scope, &self.inner.nodes));
-        let (keyspace, drain) = (&self.inner.keyspace, Drain::new(&self.inner.keyspace, incarnation, deadline));
+        let Inner { keyspace, quotas, nodes, recent, .. } = &*self.agents.inner;
+        let terms = quotas.terms(id.quota(), left(deadline)).await.map_err(as_not_happened);
+        let Terms { incarnation, key_scope, .. } = quotas.unless_blocked(terms)?;
+        let sent_key = || key.as_ref().map(|key| SentKey::new(key, None, key_scope, nodes));
+        let drain = Drain::new(keyspace, incarnation, deadline);
         let command = if force { Command::Drop { incarnation } } else { Command::End { incarnation } };
         loop {
             let obstacle = match self.is_stored(id, incarnation, deadline).await.map_err(as_not_happened)? {
@@ -128,23 +114,23 @@ impl Agents {
                 // The agent has got new effects since the check.
                 Ok(ran) if ran.reply == AgentReply::Refused(Refusal::TooManyEffects) => continue,
                 Ok(ran) if ran.version.is_none() => {
-                    self.inner.recent.remove(fingerprint(id.as_stored().as_bytes()));
+                    recent.remove(fingerprint(id.as_stored().as_bytes()));
                     Ok(())
                 }
                 // The command deleted nothing. `Ok` means that it found an agent of a newer incarnation: the quota was
                 // deleted and created again during this request.
                 Ok(_) | Err(KvError::PreconditionFailed { .. }) => Err(obstacle.unwrap_or_else(|| not_found(id))),
-                Err(error) => Err(refused(error, key.as_ref(), (&self.inner, id), left(deadline)).await),
+                Err(error) => Err(refused(error, key.as_ref(), (keyspace, id), left(deadline)).await),
             };
         }
     }
 
     /// Whether anything is stored for the agent in this incarnation of its quota, such as a state or waiting effects.
-    async fn is_stored(&self, id: &AgentId, incarnation: u64, deadline: Instant) -> Result<bool, AgentError> {
-        let ask = |query| self.inner.keyspace.query(id.as_stored(), query).timeout(left(deadline));
+    async fn is_stored(self, id: &AgentId, incarnation: u64, deadline: Instant) -> Result<bool, AgentError> {
+        let ask = |query| self.agents.inner.keyspace.query(id.as_stored(), query).timeout(left(deadline));
         let answer = match ask(AgentQuery::CheckExists { incarnation }).await {
             Ok(AgentAnswer::NotFound { newer: true }) => {
-                self.inner.quotas.forget(id.quota());
+                self.agents.inner.quotas.forget(id.quota());
                 let reason = format!("the quota {:?} was just deleted and created again", id.quota());
                 return Err(AgentError::not_happened(reason));
             }
@@ -163,6 +149,20 @@ impl Agents {
             Err(KvError::KeyNotFound { .. }) => Ok(false),
             Ok(_) => Err(unexpected_answer()),
             Err(error) => Err(error.into()),
+        }
+    }
+}
+
+impl Inspector<'_> {
+    /// Whether an agent is stored, although no node has its module.
+    pub async fn is_orphan(self, id: &AgentId, timeout: Duration) -> Result<bool, AgentError> {
+        if self.nodes.published().known(id.module()).is_some() {
+            return Ok(false);
+        }
+        match self.keyspace.query(id.as_stored(), AgentQuery::CheckExists { incarnation: 0 }).timeout(timeout).await {
+            Ok(_) => Ok(true),
+            Err(KvError::KeyNotFound { .. }) => Ok(false),
+            Err(error) => Err(as_not_happened(error)),
         }
     }
 }

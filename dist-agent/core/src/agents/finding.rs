@@ -13,18 +13,21 @@ mod selection;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use raft_kv::Hits;
+use raft_kv::{Hits, Keyspace};
 use rafted_value::{Backoff, deadline_in};
 use tokio::time::Instant;
 
+use super::nodes::Nodes;
 use super::query_all::{ROWS_PER_YIELD, read};
 use super::replies::answered;
-use super::{Agents, left, other_version, unexpected_answer};
+use super::{Agents, Inner, left, other_version, unexpected_answer};
 use crate::error::AgentError;
 use crate::error::cause::Cause;
 use crate::id::AgentId;
+use crate::quotas::client::Quotas;
 use crate::state_machine::local_state::search_memory::Reservation;
-use crate::stored::message::{AgentAnswer, AgentQuery, UserQuery};
+use crate::state_machine::registry::Registry;
+use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery, UserQuery};
 
 pub use self::selection::{
     EncodedAnswer, EncodedPage, EncodedQuery, FoundPage, FoundRow, LongDecimal, Selection, unknown_value,
@@ -36,11 +39,25 @@ pub use crate::selecting::groups::{FieldValue, Group, Totals};
 /// The pauses while an index is incomplete. The first ones are short, because one rewound agent is repaired quickly.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
 
-impl Agents {
+/// Searches agents of any module, with encoded values and answers. It also checks the indexes.
+#[derive(Clone, Copy)]
+pub struct Searches<'a> {
+    pub(super) keyspace: &'a Keyspace<AgentCell>,
+    pub(super) quotas: &'a Quotas,
+    pub(super) nodes: &'a Nodes,
+    pub(super) registry: &'a Registry,
+}
+
+impl<'a> Searches<'a> {
+    /// Borrows the needed handles of `agents`.
+    pub fn new(agents: &'a Agents) -> Self {
+        let Inner { keyspace, quotas, nodes, registry, .. } = &*agents.inner;
+        Self { keyspace, quotas, nodes, registry }
+    }
+
     /// Reads one page of a search.
-    #[doc(hidden)]
-    pub fn find_page<'a>(
-        &'a self,
+    pub fn find_page(
+        self,
         selection: &'a Selection,
         query: Option<EncodedQuery<'a>>,
     ) -> impl Future<Output = Result<EncodedPage, AgentError>> + Send {
@@ -54,7 +71,7 @@ impl Agents {
             let incarnation = self.searched_incarnation(selection, deadline).await?;
             let search = selection.positions(incarnation)?;
             let caller = match query {
-                Some((module, query)) => self.checked_caller(module, query, &selection.caller)?,
+                Some((module, query)) => module.check_query(query, &selection.caller)?,
                 None => &selection.caller,
             };
             let mut sent = query.map(|(module, query)| (module.query_version(), query.to_vec()));
@@ -70,7 +87,9 @@ impl Agents {
                     let value = hit.term().get(size_of::<u64>()..).ok_or_else(unexpected_answer)?.to_vec();
                     let answer = match query.zip(hit.answer.map(read)) {
                         None => None,
-                        Some((_, Ok(AgentAnswer::UnknownModule))) => return Err(self.inner.unknown_module(&id)),
+                        Some((_, Ok(AgentAnswer::UnknownModule))) => {
+                            return Err(self.nodes.unknown_module(id.module()));
+                        }
                         Some(((module, query), Ok(AgentAnswer::OtherVersion { known }))) => {
                             let adapted = module.adapt_query(version, known, query);
                             sent = Some(adapted.ok_or_else(|| other_version(&id, module.query_version(), known))?);
@@ -90,9 +109,8 @@ impl Agents {
     }
 
     /// Counts one page of entries. Also returns the cursor of the next page.
-    #[doc(hidden)]
-    pub fn count_page<'a>(
-        &'a self,
+    pub fn count_page(
+        self,
         selection: &'a Selection,
     ) -> impl Future<Output = Result<(u64, Option<String>), AgentError>> + Send {
         async move {
@@ -103,7 +121,7 @@ impl Agents {
             let deadline = deadline_in(selection.timeout);
             let incarnation = self.searched_incarnation(selection, deadline).await?;
             let search = selection.positions(incarnation)?;
-            let attempt = || self.inner.keyspace.count_entries(search.clone());
+            let attempt = || self.keyspace.count_entries(search.clone());
             let (count, next) = self.when_complete(selection, incarnation, deadline, attempt).await?;
             Ok((count, next.map(|next| selection.write_cursor(incarnation, &next))))
         }
@@ -111,33 +129,32 @@ impl Agents {
     }
 
     /// Returns an empty reservation in this process's memory for searches.
-    #[doc(hidden)]
-    pub fn search_memory(&self) -> Reservation {
-        self.inner.registry.local.search_memory.reserve()
+    pub fn search_memory(self) -> Reservation {
+        self.registry.local.search_memory.reserve()
     }
 
     fn search_index(
-        &self,
+        self,
         search: raft_kv::Search,
         limit: u32,
         query: Option<AgentQuery>,
     ) -> raft_kv::request::Request<Option<Hits>> {
         let mut memory = self.search_memory();
-        self.inner.keyspace.search(search, limit, query, move |bytes| memory.hold_page(bytes))
+        self.keyspace.search(search, limit, query, move |bytes| memory.hold_page(bytes))
     }
 
     /// Checks that the cluster can run the search, and returns the incarnation of the quota. The cached incarnation is
     /// enough, as for a command, because the deletion of a quota waits until all caches have dropped it.
-    async fn searched_incarnation(&self, selection: &Selection, deadline: Instant) -> Result<u64, AgentError> {
-        let (inner, any) = (&self.inner, AgentId::of(&selection.quota, &selection.module, "any")?);
-        let is_known = || inner.nodes.published().modules().any(|module| module == any.module());
+    async fn searched_incarnation(self, selection: &Selection, deadline: Instant) -> Result<u64, AgentError> {
+        let any = AgentId::of(&selection.quota, &selection.module, "any")?;
+        let is_known = || self.nodes.published().modules().any(|module| module == any.module());
         if !is_known() {
-            inner.nodes.latest(left(deadline)).await;
+            self.nodes.latest(left(deadline)).await;
             if !is_known() {
-                return Err(inner.unknown_module(&any));
+                return Err(self.nodes.unknown_module(any.module()));
             }
         }
-        let incarnation = inner.quotas.incarnation(&selection.quota, left(deadline)).await?;
+        let incarnation = self.quotas.incarnation(&selection.quota, left(deadline)).await?;
         if selection.long_decimal.is_some() && !selection.allows_incomplete {
             Box::pin(self.until_decimals_agree(selection, deadline)).await?;
         }
@@ -145,7 +162,7 @@ impl Agents {
     }
 
     /// Waits until the entries are all exact or all rounded, like the searched decimal. Otherwise it would miss some.
-    async fn until_decimals_agree(&self, selection: &Selection, deadline: Instant) -> Result<(), AgentError> {
+    async fn until_decimals_agree(self, selection: &Selection, deadline: Instant) -> Result<(), AgentError> {
         let Selection { module, index, long_decimal, .. } = selection;
         let differs = |edition: &[u64]| match long_decimal {
             Some(LongDecimal::Rounded) => index.exact_id().is_some_and(|id| edition.contains(&id)),
@@ -153,7 +170,7 @@ impl Agents {
         };
         let (mut pauses, end) = (PAUSES, deadline_in(left(deadline) / 10 * 9));
         loop {
-            let progress = self.inner.keyspace.index_progress(module).timeout(left(deadline)).await?;
+            let progress = self.keyspace.index_progress(module).timeout(left(deadline)).await?;
             if !progress.editions.iter().any(|(edition, count)| *count > 0 && differs(edition)) {
                 return Ok(());
             }
@@ -171,7 +188,7 @@ impl Agents {
 
     /// Repeats a request while it returns `None`, which means that the index is incomplete.
     async fn when_complete<T: Send + 'static>(
-        &self,
+        self,
         selection: &Selection,
         incarnation: u64,
         deadline: Instant,
@@ -186,7 +203,7 @@ impl Agents {
                 tokio::time::sleep(pauses.step()).await;
                 let found = attempt().timeout(left(deadline)).await?;
                 // The index also becomes complete when the unindexed agents are removed with their quota.
-                if self.inner.quotas.incarnation(&selection.quota, left(deadline)).await? != incarnation {
+                if self.quotas.incarnation(&selection.quota, left(deadline)).await? != incarnation {
                     return Err(AgentError::QuotaNotFound { quota: selection.quota.clone() });
                 }
                 if let Some(found) = found {
@@ -199,8 +216,8 @@ impl Agents {
         ended.unwrap_or_else(|_| Err(self.index_building(selection)))
     }
 
-    fn index_building(&self, Selection { module, index, .. }: &Selection) -> AgentError {
-        let cause = match self.inner.nodes.published().has_index(module, index.id) {
+    fn index_building(self, Selection { module, index, .. }: &Selection) -> AgentError {
+        let cause = match self.nodes.published().has_index(module, index.id) {
             true => "some agents are not indexed yet",
             false => "it is built only when all nodes run a program with the same index, of the same type and revision",
         };

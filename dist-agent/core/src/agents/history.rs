@@ -2,7 +2,6 @@
 //! operator *rewind* the agent to an earlier time. `Agents::keep_history` switches it on for a module.
 
 mod requests;
-mod usage;
 
 use std::time::Duration;
 
@@ -13,6 +12,9 @@ use crate::agent::versions::conversions::{read, read_command, read_reply};
 use crate::caller::Caller;
 use crate::stored::history::{Cause, Encoded, RowChange, SentEffect, TimerChange};
 use crate::stored::state::StoredState;
+
+pub use self::requests::Histories;
+pub(super) use self::requests::settings_and_time;
 
 /// Stands for all modules that have no setting of their own.
 pub const ALL_MODULES: &str = raft_kv::ALL_GROUPS;

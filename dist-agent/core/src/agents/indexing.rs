@@ -12,7 +12,7 @@ use raft_kv::limits::MAX_KEYS_PER_REQUEST;
 use raft_kv::{IndexedKey, Term, Terms};
 use rafted_value::deadline_in;
 
-use super::{Agents, invalid, left};
+use super::{Searches, invalid, left};
 use crate::agent::indexes::{Current, Index, code_of};
 use crate::error::AgentError;
 use crate::id::AgentId;
@@ -54,19 +54,18 @@ pub struct IndexCheck {
     pub next: Option<String>,
 }
 
-impl Agents {
+impl<'a> Searches<'a> {
     /// Returns the progress of each index that this node's program declares.
-    #[doc(hidden)]
     pub fn index_progress(
-        &self,
+        self,
         timeout: Duration,
     ) -> impl Future<Output = Result<Vec<IndexProgress>, AgentError>> + Send {
         async move {
-            let (inner, deadline, mut all) = (&self.inner, deadline_in(timeout), Vec::new());
-            for (module, indexes) in inner.registry.indexed_modules() {
-                let progress = inner.keyspace.index_progress(module).timeout(left(deadline)).await?;
+            let (deadline, mut all) = (deadline_in(timeout), Vec::new());
+            for (module, indexes) in self.registry.indexed_modules() {
+                let progress = self.keyspace.index_progress(module).timeout(left(deadline)).await?;
                 let (current, generation) =
-                    (inner.registry.current_indexes(module), inner.registry.local.generations.get(module));
+                    (self.registry.current_indexes(module), self.registry.local.generations.get(module));
                 let awaits_refresh = generation.is_some_and(|known| !known.is_settled(code_of(indexes)));
                 for index in indexes {
                     let count = |is_indexed: bool| -> u64 {
@@ -85,7 +84,7 @@ impl Agents {
                         indexed: count(true),
                         missing: count(false),
                         unfinished_shards: progress.unfinished_shards,
-                        is_on_all_nodes: inner.nodes.published().has_index(module, index.id),
+                        is_on_all_nodes: self.nodes.published().has_index(module, index.id),
                     });
                 }
             }
@@ -95,26 +94,25 @@ impl Agents {
     }
 
     /// Runs the index methods for one page of agents, and compares the results with the stored entries.
-    #[doc(hidden)]
-    pub fn check_indexes<'a>(
-        &'a self,
+    pub fn check_indexes(
+        self,
         quota: &'a str,
         module: &'a str,
         cursor: Option<&'a str>,
         timeout: Duration,
     ) -> impl Future<Output = Result<IndexCheck, AgentError>> + Send {
         async move {
-            let (inner, deadline, prefix) = (&self.inner, deadline_in(timeout), AgentId::prefix(quota, Some(module))?);
-            if inner.registry.module(module).is_none() {
-                return Err(AgentError::UnknownModule { module: module.to_owned(), known: self.modules() });
+            let (deadline, prefix) = (deadline_in(timeout), AgentId::prefix(quota, Some(module))?);
+            if self.registry.module(module).is_none() {
+                return Err(self.nodes.unknown_module(module));
             }
             if cursor.is_some_and(|cursor| !cursor.starts_with(&prefix)) {
                 let reason = "the cursor is not valid for this quota and module: pass `next` from the previous page";
                 return Err(invalid(module, reason.to_owned()));
             }
-            inner.quotas.incarnation(quota, left(deadline)).await?;
-            let request = inner.keyspace.indexed_keys(&prefix, cursor, MAX_KEYS_PER_REQUEST, AgentQuery::Terms);
-            let (page, current) = (request.timeout(left(deadline)).await?, inner.registry.current_indexes(module));
+            self.quotas.incarnation(quota, left(deadline)).await?;
+            let request = self.keyspace.indexed_keys(&prefix, cursor, MAX_KEYS_PER_REQUEST, AgentQuery::Terms);
+            let (page, current) = (request.timeout(left(deadline)).await?, self.registry.current_indexes(module));
             let wrong = page.keys.iter().flat_map(|agent| differences(agent, current)).collect();
             Ok(IndexCheck { checked: page.keys.len() as u64, wrong, next: page.next })
         }

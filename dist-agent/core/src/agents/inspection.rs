@@ -2,12 +2,16 @@
 
 use std::time::Duration;
 
-use raft_kv::{KeyedValue as _, KvError};
+use raft_kv::{KeyedValue as _, Keyspace, KvError};
 use rafted_value::LogTime;
 
-use super::{Agents, not_found, unexpected_answer};
+use super::nodes::Nodes;
+use super::{Agents, Inner, incarnation_of, not_found, unexpected_answer};
 use crate::error::AgentError;
 use crate::id::AgentId;
+use crate::quotas::client::Quotas;
+use crate::state_machine::local_state::failures::Trace;
+use crate::state_machine::registry::Registry;
 use crate::stored::effects::dead_letter;
 use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery, RowsQuery};
 
@@ -30,18 +34,32 @@ pub struct StoredAgent {
     pub rows: raft_kv::Rows,
 }
 
-impl Agents {
+/// Reads agents as they are stored, without running their code.
+#[derive(Clone, Copy)]
+pub struct Inspector<'a> {
+    pub(super) keyspace: &'a Keyspace<AgentCell>,
+    pub(super) quotas: &'a Quotas,
+    pub(super) nodes: &'a Nodes,
+    pub(super) registry: &'a Registry,
+}
+
+impl<'a> Inspector<'a> {
+    /// Borrows the needed handles of `agents`.
+    pub fn new(agents: &'a Agents) -> Self {
+        let Inner { keyspace, quotas, nodes, registry, .. } = &*agents.inner;
+        Self { keyspace, quotas, nodes, registry }
+    }
+
     /// Reads a page of a collection. Returns the encoded keys and values, and whether more follow.
-    #[doc(hidden)]
     pub async fn stored_rows(
-        &self,
+        self,
         id: &AgentId,
         query: RowsQuery,
         timeout: Duration,
     ) -> Result<(Vec<(Vec<u8>, Vec<u8>)>, bool), AgentError> {
-        let (incarnation, left) = self.incarnation(id.quota(), timeout).await?;
+        let (incarnation, left) = incarnation_of(self.quotas, id.quota(), timeout).await?;
         let query = AgentQuery::Rows { incarnation, query: Box::new(query) };
-        match self.inner.keyspace.query(id.as_stored(), query).timeout(left).await {
+        match self.keyspace.query(id.as_stored(), query).timeout(left).await {
             Ok(AgentAnswer::Rows { rows, more }) => Ok((rows, more)),
             Ok(_) | Err(KvError::KeyNotFound { .. }) => Err(not_found(id)),
             Err(error) => Err(error.into()),
@@ -49,10 +67,9 @@ impl Agents {
     }
 
     /// Reads an agent linearizably, as it is stored.
-    #[doc(hidden)]
-    pub async fn stored(&self, id: &AgentId, timeout: Duration) -> Result<StoredAgent, AgentError> {
-        let (incarnation, left) = self.incarnation(id.quota(), timeout).await?;
-        let read = self.inner.keyspace.query(id.as_stored(), AgentQuery::Cell).timeout(left).versioned().await;
+    pub async fn stored(self, id: &AgentId, timeout: Duration) -> Result<StoredAgent, AgentError> {
+        let (incarnation, left) = incarnation_of(self.quotas, id.quota(), timeout).await?;
+        let read = self.keyspace.query(id.as_stored(), AgentQuery::Cell).timeout(left).versioned().await;
         let (found, cell, version) = match read {
             Ok((AgentAnswer::Cell { incarnation, cell }, version)) => (incarnation, cell, version),
             // The agent is too large to be sent between nodes.
@@ -80,5 +97,14 @@ impl Agents {
             dead_letters,
             rows: cell.rows,
         })
+    }
+
+    /// Records a failed attempt of a task. A task may outlast its agent's erasure, so the agent must still exist.
+    pub async fn record_task_failure(self, id: &AgentId, trace: Trace) {
+        let exists = self.stored(id, Duration::from_secs(1)).await.is_ok_and(|agent| agent.state.is_some());
+        if exists {
+            let (local, message) = (&self.registry.local, trace.exception.clone());
+            local.failures.record_traced(id.as_stored(), "task", (&message, trace), local.now());
+        }
     }
 }

@@ -12,7 +12,7 @@ use rafted_value::deadline_in;
 use rafted_value::routing::BoxFuture;
 use tokio::time::Instant;
 
-use super::{Access, Agents};
+use super::{Access, Agents, UntypedAgents};
 use crate::blob::{Blob, BlobCommand, LIFETIMES, MAX_VALUE_BYTES};
 use crate::config::DEFAULT_TIMEOUT;
 use crate::error::{AgentError, IdempotencyKey};
@@ -127,21 +127,22 @@ impl Agents {
         };
         Ok(Keys { agents: self.clone(), keyspace, max_age: Duration::ZERO, timeout: DEFAULT_TIMEOUT })
     }
+}
 
+impl UntypedAgents<'_> {
     /// While a node is at its limit for data, refuses a write that adds a key or makes a value longer. Other writes
     /// pass, so that locks can be renewed. `name` is the idempotency key of the write.
     ///
     /// The value may shrink between this check and the write. The write then takes back only the room that the value
     /// had at the check.
-    #[doc(hidden)]
     pub async fn check_room_for(
-        &self,
+        self,
         keyspace: &Keyspace<Blob>,
         (key, bytes): (&str, &[u8]),
         name: Option<&IdempotencyKey>,
         deadline: Instant,
     ) -> Result<(), KeysError> {
-        let published = self.nodes().published();
+        let published = self.agents.nodes().published();
         let Some(full) = published.room.full_node(|| keyspace.group_of(key)) else { return Ok(()) };
         let left = || deadline.saturating_duration_since(Instant::now());
         let may_renew = name.is_none() || full.has_room_for_records();
@@ -277,7 +278,7 @@ impl KeyPutRequest {
         }
         keys.agents.quotas().check_unblocked(keys.timeout).await.map_err(KeysError::refused)?;
         let millis = lifetime.map(lifetime_millis).transpose()?;
-        keys.agents.check_room_for(&keys.keyspace, (&key, &bytes), None, deadline).await?;
+        UntypedAgents::new(&keys.agents).check_room_for(&keys.keyspace, (&key, &bytes), None, deadline).await?;
         let command = match millis {
             Some(millis) => BlobCommand::PutFor(Box::new((bytes, millis))),
             None => BlobCommand::Put(bytes),

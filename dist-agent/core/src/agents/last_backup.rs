@@ -2,20 +2,18 @@
 
 use std::time::Duration;
 
-use super::Agents;
+use super::Saver;
 use crate::error::AgentError;
 use crate::quotas::state::{BackupStep, Backups};
 
-impl Agents {
+impl Saver<'_> {
     /// Returns the last backup and the schedules.
-    #[doc(hidden)]
-    pub async fn backups(&self, timeout: Duration) -> Result<Backups, AgentError> {
-        self.inner.quotas.backups(timeout).await
+    pub async fn backups(self, timeout: Duration) -> Result<Backups, AgentError> {
+        self.quotas.backups(timeout).await
     }
 
     /// Changes the record. Returns `false` if a new schedule exceeds the limit, or if the schedule to end is unknown.
-    #[doc(hidden)]
-    pub async fn change_backups(&self, step: BackupStep, timeout: Duration) -> Result<bool, AgentError> {
-        self.inner.quotas.change_backups(step, timeout).await
+    pub async fn change_backups(self, step: BackupStep, timeout: Duration) -> Result<bool, AgentError> {
+        self.quotas.change_backups(step, timeout).await
     }
 }

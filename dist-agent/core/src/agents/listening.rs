@@ -23,7 +23,7 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use self::feed_copy::{CopiedMessage, FeedCopy, Next, OwnPage, OwnPages, Page, Place};
 use crate::agent::listeners::{self, Tells};
-use crate::agents::{Agents, unexpected_answer};
+use crate::agents::{Agents, LocalAgents, UntypedAgents, unexpected_answer};
 use crate::config::DEFAULT_TIMEOUT;
 use crate::error::AgentError;
 use crate::id::AgentId;
@@ -91,7 +91,7 @@ impl<A: Tells> ListenRequest<A> {
     }
 
     async fn run(self) -> Result<Listener<A>, AgentError> {
-        let listener = self.agents.listen_encoded(&self.id, self.after, self.timeout).await?;
+        let listener = UntypedAgents::new(&self.agents).listen_encoded(&self.id, self.after, self.timeout).await?;
         Ok(Listener { listener, agent: PhantomData })
     }
 }
@@ -138,33 +138,33 @@ struct HubState {
     error: Option<AgentError>,
 }
 
-impl Agents {
+impl UntypedAgents<'_> {
     /// Begins to listen after the position `after`. With `None`, begins after the agent's last message.
-    #[doc(hidden)]
     pub async fn listen_encoded(
-        &self,
+        self,
         id: &AgentId,
         after: Option<Position>,
         timeout: Duration,
     ) -> Result<EncodedListener, AgentError> {
         let deadline = rafted_value::deadline_in(timeout);
-        let hub = self.inner.hubs.hub_of(self, id);
+        let hub = self.agents.inner.hubs.hub_of(self.agents, id);
         let (mut place, failures) = {
             let state = hub.state.borrow();
             (Place::new(after.unwrap_or(Position::END), &state.copy), state.failures)
         };
-        let first_read = self.inner.keyspace.in_turn(id.as_stored(), || hub.reader.read_own(place.position));
+        let first_read = self.agents.inner.keyspace.in_turn(id.as_stored(), || hub.reader.read_own(place.position));
         let Ok(page) = tokio::time::timeout_at(deadline, first_read).await else {
             return Err(AgentError::not_happened(format!("the agent {id} could not be read in {timeout:?}")));
         };
         place.continue_with(page?);
         Ok(EncodedListener { place, reading: None, state: hub.state.clone(), failures, hub })
     }
+}
 
+impl LocalAgents<'_> {
     /// The number of agents that have listeners in this process.
-    #[doc(hidden)]
-    pub fn listened_agents(&self) -> usize {
-        self.inner.hubs.0.lock().len()
+    pub fn listened_agents(self) -> usize {
+        self.agents.inner.hubs.0.lock().len()
     }
 }
 

@@ -180,6 +180,12 @@ impl Agents {
 }
 
 impl Nodes {
+    /// The error for a module that the nodes do not have. It lists the modules that all of them have.
+    pub(crate) fn unknown_module(&self, module: &str) -> AgentError {
+        let known = self.published().modules().map(str::to_owned).collect();
+        AgentError::UnknownModule { module: module.to_owned(), known }
+    }
+
     /// Refuses a request that needs an open `gate`, unless the cluster writes its data formats. `feature` names what
     /// needs them. In a new cluster, this method waits up to `timeout` until the formats are released.
     pub async fn require(&self, gate: Gate, feature: &str, timeout: Duration) -> Result<(), AgentError> {

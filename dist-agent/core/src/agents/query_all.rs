@@ -144,10 +144,10 @@ impl Agents {
             let PageRequest { quota, module: name, query, caller, cursor, limit, timeout } = request;
             let (inner, prefix) = (&self.inner, AgentId::prefix(quota, Some(name))?);
             let mut from = request.start(&prefix)?;
-            self.search_memory().check()?;
+            inner.registry.local.search_memory.reserve().check()?;
             let (deadline, search_until) = (deadline_in(timeout), deadline_in(MAX_SEARCH_TIME.min(timeout / 2)));
             let left = || deadline.saturating_duration_since(Instant::now());
-            let caller = self.checked_caller(module, query, caller)?;
+            let caller = module.check_query(query, caller)?;
             if cursor.is_none() {
                 // Evict the quota from the cache, so that it is read again. The quota may just have been deleted, and
                 // then its agents must not appear in the answer.
@@ -185,7 +185,7 @@ impl Agents {
                         }
                         // The agent has ended, or is left over from a deleted quota.
                         Ok(AgentAnswer::NotFound { .. }) => continue,
-                        Ok(AgentAnswer::UnknownModule) => return Err(inner.unknown_module(&id)),
+                        Ok(AgentAnswer::UnknownModule) => return Err(inner.nodes.unknown_module(id.module())),
                         Ok(AgentAnswer::OtherVersion { known }) => {
                             let adapted = module.adapt_query(version, known, query);
                             (version, query_sent) =

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::replies::answered;
 use super::request_counts::RequestKind;
-use super::{Agents, Cost, as_not_happened, not_found, other_version};
+use super::{Agents, Cost, UntypedAgents, as_not_happened, not_found, other_version};
 use crate::agent::module::Module;
 use crate::caller::Caller;
 use crate::error::AgentError;
@@ -30,18 +30,21 @@ pub struct QueryOptions {
 impl Agents {
     /// Runs an encoded query as a linearizable read. The agent's module must be registered on this node.
     pub async fn query_bytes(&self, id: &AgentId, query: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, AgentError> {
-        self.query_of(id, self.inner.registered(id)?, query, &Caller::Program, Duration::ZERO, timeout).await
+        UntypedAgents::new(self)
+            .query_of(id, self.inner.registered(id)?, query, &Caller::Program, Duration::ZERO, timeout)
+            .await
     }
+}
 
-    /// Like [`Agents::admit_and_query`], for a module that is registered on this node.
-    #[doc(hidden)]
-    pub async fn query_with(&self, id: &AgentId, query: Vec<u8>, options: QueryOptions) -> Result<Vec<u8>, AgentError> {
-        self.admit_and_query(id, self.inner.registered(id)?, query, options).await
+impl UntypedAgents<'_> {
+    /// Applies the rate limit, and then runs an encoded query. The agent's module must be registered on this node.
+    pub async fn query_with(self, id: &AgentId, query: Vec<u8>, options: QueryOptions) -> Result<Vec<u8>, AgentError> {
+        self.admit_and_query(id, self.agents.inner.registered(id)?, query, options).await
     }
 
     /// Applies the rate limit, and then runs an encoded query.
     pub(super) async fn admit_and_query(
-        &self,
+        self,
         id: &AgentId,
         module: &dyn Module,
         query: Vec<u8>,
@@ -50,14 +53,14 @@ impl Agents {
         let deadline = rafted_value::deadline_in(timeout);
         let rate = match rate {
             Some(rate) => Ok(Some(rate)),
-            None => self.inner.quotas.terms_within(id.quota(), max_age, timeout).await.map(|terms| terms.rate),
+            None => self.agents.inner.quotas.terms_within(id.quota(), max_age, timeout).await.map(|terms| terms.rate),
         };
         self.admit_at(id, rate.map_err(as_not_happened), Cost::Query, timeout)?;
         self.query_of(id, module, query, &caller, max_age, deadline.saturating_duration_since(Instant::now())).await
     }
 
     async fn query_of(
-        &self,
+        self,
         id: &AgentId,
         module: &dyn Module,
         query: Vec<u8>,
@@ -68,13 +71,13 @@ impl Agents {
         let began = Instant::now();
         let deadline = rafted_value::deadline_after(began, timeout);
         let answer = self.query_until(id, module, query, caller, max_age, (deadline, timeout)).await;
-        self.inner.counts.count(id.module(), RequestKind::Query, began.elapsed(), &answer);
+        self.agents.inner.counts.count(id.module(), RequestKind::Query, began.elapsed(), &answer);
         answer
     }
 
     /// `left` is the time until the request's deadline.
     async fn query_until(
-        &self,
+        self,
         id: &AgentId,
         module: &dyn Module,
         query: Vec<u8>,
@@ -82,8 +85,8 @@ impl Agents {
         mut max_age: Duration,
         (deadline, mut left): (Instant, Duration),
     ) -> Result<Vec<u8>, AgentError> {
-        let inner = &self.inner;
-        let caller = self.checked_caller(module, &query, caller)?;
+        let inner = &self.agents.inner;
+        let caller = module.check_query(&query, caller)?;
         let (mut version, mut adapted) = (module.query_version(), None);
         loop {
             let incarnation = inner.quotas.terms_within(id.quota(), max_age, left).await?.incarnation;
@@ -114,7 +117,7 @@ impl Agents {
                     left = deadline.saturating_duration_since(Instant::now());
                     continue;
                 }
-                AgentAnswer::UnknownModule => Err(inner.unknown_module(id)),
+                AgentAnswer::UnknownModule => Err(inner.nodes.unknown_module(id.module())),
                 answer => answered(id, module, version, answer),
             };
         }

@@ -9,6 +9,7 @@ use crate::agent::module::Module;
 use crate::error::AgentError;
 use crate::error::cause::Cause;
 use crate::id::AgentId;
+use crate::quotas::client::Quotas;
 use crate::stored::message::{AgentAnswer, AgentReply, Refusal};
 
 /// Returns the reply to a command, in the newest format of the module (agent type). Some refusals never reach this
@@ -99,5 +100,20 @@ impl<A: Agent, R> AnswerPart<A> for OfMethod<A, R> {
 
     fn read(&self, answer: &[u8]) -> Result<R, String> {
         result_of(answer, self.0)
+    }
+}
+
+/// Converts the reply to a restore, rewind or erasure that has changed nothing.
+pub(super) fn refusal(quotas: &Quotas, id: &AgentId, reply: AgentReply) -> AgentError {
+    match reply {
+        AgentReply::Refused(Refusal::OldIncarnation) => {
+            quotas.forget(id.quota());
+            let reason = format!("the quota {:?} was just deleted and created again", id.quota());
+            AgentError::not_happened(reason)
+        }
+        AgentReply::Refused(Refusal::Rewinding) => being_rewound(id),
+        AgentReply::Refused(Refusal::Malformed(reason)) => malformed(id, reason),
+        AgentReply::Failed(reason) => AgentError::AgentFailed { reason },
+        _ => unexpected_answer(),
     }
 }

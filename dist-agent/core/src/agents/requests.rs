@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::command_execution::CommandExecution;
 use super::querying::QueryOptions;
 use super::replies::{OfMethod, Whole, result_of};
-use super::{AgentWatch, Agents, Cost, TypedWatch, malformed};
+use super::{AgentWatch, Agents, Cost, TypedWatch, UntypedAgents, malformed};
 use crate::agent::Agent;
 use crate::agent::listeners::Tells;
 use crate::agent::methods::{Answers, TakesCommands, TakesQueries};
@@ -181,7 +181,10 @@ impl<A: Agent, R> AgentCommandRequest<A, R> {
         let deadline = deadline_in(self.timeout);
         let command = encode_to_vec(&self.command).map_err(|error| malformed(id, error.to_string()))?;
         let key = self.key.map_err(|error| malformed(id, error.to_string()))?;
-        agents.check_admission(id, self.rate, Cost::Command, self.timeout).await.inspect_err(count_refusal)?;
+        UntypedAgents::new(agents)
+            .check_admission(id, self.rate, Cost::Command, self.timeout)
+            .await
+            .inspect_err(count_refusal)?;
         let left = deadline.saturating_duration_since(Instant::now());
         let reply = CommandExecution::new(&agents.inner, (id, module_of::<A>()), command, key, left)
             .sent_by(self.caller)
@@ -253,8 +256,10 @@ impl<A: Agent, R> AgentQueryRequest<A, R> {
     async fn run(self) -> Result<R, AgentError> {
         let AgentHandle { agents, id, .. } = &self.handle;
         let query = encode_to_vec(&self.query).map_err(|error| malformed(id, error.to_string()))?;
-        let answer =
-            agents.admit_and_query(id, module_of::<A>(), query, self.options).await.inspect_err(count_refusal)?;
+        let answer = UntypedAgents::new(agents)
+            .admit_and_query(id, module_of::<A>(), query, self.options)
+            .await
+            .inspect_err(count_refusal)?;
         result_of(&answer, self.read).map_err(AgentError::not_happened)
     }
 }
@@ -292,7 +297,7 @@ impl<A: Agent> AgentEndRequest<A> {
 
     async fn run(self) -> Result<(), AgentError> {
         let key = self.key.map_err(|error| malformed(&self.handle.id, error.to_string()))?;
-        self.handle.agents.end(&self.handle.id, key, self.force, self.timeout).await
+        UntypedAgents::new(&self.handle.agents).end(&self.handle.id, key, self.force, self.timeout).await
     }
 }
 

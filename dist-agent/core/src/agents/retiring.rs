@@ -14,8 +14,8 @@ use raft_fleet::{Fleet, FleetBuilder};
 use rafted_value::LogTime;
 use versioned_types::FIRST_VERSION;
 
-use super::nodes::{CONVERTED_ATTRIBUTE, UNCHECKED_ATTRIBUTE, oldest_state_of, retirements_of};
-use super::{Agents, invalid};
+use super::nodes::{CONVERTED_ATTRIBUTE, Nodes, UNCHECKED_ATTRIBUTE, oldest_state_of, retirements_of};
+use super::{Agents, Inner, invalid};
 use crate::agent::module::Module;
 use crate::agent::versions::known_types::KnownTypes;
 use crate::error::AgentError;
@@ -171,29 +171,42 @@ pub(super) async fn follow(fleet: &Fleet, registry: &Registry) {
     }
 }
 
-impl Agents {
-    pub(super) fn own_node(&self, module: &str) -> Result<&Fleet, AgentError> {
-        self.fleet()
+/// Reads and changes the cluster's record of retired versions.
+#[derive(Clone, Copy)]
+pub(super) struct Retirements<'a> {
+    nodes: &'a Nodes,
+    registry: &'a Registry,
+    fleet: Option<&'a Fleet>,
+}
+
+impl<'a> Retirements<'a> {
+    pub(super) fn new(agents: &'a Agents) -> Self {
+        let Inner { nodes, registry, .. } = &*agents.inner;
+        Self { nodes, registry, fleet: agents.fleet() }
+    }
+
+    pub(super) fn own_node(self, module: &str) -> Result<&'a Fleet, AgentError> {
+        self.fleet
             .ok_or_else(|| invalid(module, "a client cannot convert old data, or bring it back: use `ctl`".into()))
     }
 
-    pub(super) async fn set_retirement(&self, module: &str, entry: Retirement) -> Result<(), AgentError> {
+    pub(super) async fn set_retirement(self, module: &str, entry: Retirement) -> Result<(), AgentError> {
         let changed = Entries::from([(module.to_owned(), entry)]);
-        let result = exchange(self.own_node(module)?, &self.inner.registry, changed).await;
-        self.inner.nodes.refresh();
+        let result = exchange(self.own_node(module)?, self.registry, changed).await;
+        self.nodes.refresh();
         result.map_err(|error| AgentError::not_happened(format!("the conversion cannot be recorded: {error}")))
     }
 
     /// Returns the oldest version that all nodes read. The published one omits nodes that are ahead of a hold.
-    pub(super) fn oldest_read(&self, module: &str) -> u32 {
-        let published = self.inner.nodes.published().oldest_state(module).map_or(FIRST_VERSION, |(oldest, _)| *oldest);
-        published.max(self.inner.registry.oldest_state(module))
+    pub(super) fn oldest_read(self, module: &str) -> u32 {
+        let published = self.nodes.published().oldest_state(module).map_or(FIRST_VERSION, |(oldest, _)| *oldest);
+        published.max(self.registry.oldest_state(module))
     }
 
     /// Takes back a module's conversion, because old data may return. Call this before that happens. Call it again
     /// afterwards, because a conversion may have begun in between.
-    pub(super) async fn expect_old_data(&self, module: &str) -> Result<(), AgentError> {
-        let (entry, read) = (self.inner.nodes.published().retirement(module), self.oldest_read(module));
+    pub(super) async fn expect_old_data(self, module: &str) -> Result<(), AgentError> {
+        let (entry, read) = (self.nodes.published().retirement(module), self.oldest_read(module));
         if entry.floor.max(entry.oldest) <= read {
             return Ok(());
         }
@@ -206,8 +219,8 @@ impl Agents {
     }
 
     /// Like [`Self::expect_old_data`], for a rewind to the time `to`.
-    pub(super) async fn expect_data_of(&self, module: &str, to: LogTime) -> Result<(), AgentError> {
-        let converted_at = self.inner.nodes.published().retirement(module).converted_at;
+    pub(super) async fn expect_data_of(self, module: &str, to: LogTime) -> Result<(), AgentError> {
+        let converted_at = self.nodes.published().retirement(module).converted_at;
         if (1..=to.as_millis()).contains(&converted_at) { Ok(()) } else { self.expect_old_data(module).await }
     }
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use raft_kv::RowBatch;
 
 use super::saved_rows::all_missing_rows;
-use super::{Agents, left, malformed, unexpected_answer};
+use super::{Saver, left, malformed, unexpected_answer};
 use crate::error::AgentError;
 use crate::id::AgentId;
 use crate::stored::message::{AgentAnswer, AgentCell};
@@ -24,12 +24,11 @@ use crate::stored::message::{AgentAnswer, AgentCell};
 /// Some rows, and the position of the part's next page.
 type Page = (RowBatch, Option<Vec<u8>>);
 
-impl Agents {
+impl Saver<'_> {
     /// Reads a page of the part with this stamp from a checkpoint. `from` is `None` for the first page. Returns `None`
     /// if the checkpoint is lost.
-    #[doc(hidden)]
     pub async fn save_part(
-        &self,
+        self,
         checkpoint: u64,
         (key, stamp): (&str, u64),
         from: Option<Vec<u8>>,

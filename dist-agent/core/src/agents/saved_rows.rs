@@ -6,7 +6,7 @@ use std::time::Duration;
 use raft_kv::{KvError, RowBatch};
 
 use super::saved_versions::check_page;
-use super::{Agents, malformed, unexpected_answer};
+use super::{Restorer, Saver, malformed, unexpected_answer};
 use crate::error::AgentError;
 use crate::id::AgentId;
 use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery};
@@ -48,39 +48,39 @@ pub fn missing_parts(cell: &[u8]) -> Vec<MissingPart> {
     parts
 }
 
-impl Agents {
+impl Saver<'_> {
     /// Reads a page of an agent's rows from a checkpoint. Returns their stamp, the page, and the position of the next
     /// page. Returns `None` if the checkpoint is lost.
-    #[doc(hidden)]
     pub async fn save_rows(
-        &self,
+        self,
         checkpoint: u64,
         (key, from): (&str, Vec<u8>),
         timeout: Duration,
     ) -> Result<Option<(u64, RowBatch, Option<Vec<u8>>)>, AgentError> {
-        match self.inner.keyspace.query_at(checkpoint, key, AgentQuery::SavedRows { from }, timeout).await? {
+        match self.keyspace.query_at(checkpoint, key, AgentQuery::SavedRows { from }, timeout).await? {
             Some(AgentAnswer::SavedRows(page)) => Ok(Some(*page)),
             Some(_) => Err(unexpected_answer()),
             None => Ok(None),
         }
     }
+}
 
+impl Restorer<'_> {
     /// Stages a page of rows, unless the restore will keep the agent.
-    #[doc(hidden)]
     pub async fn restore_rows(
-        &self,
+        self,
         (key, stamp): (&str, u64),
         rows: RowBatch,
         replace: bool,
         timeout: Duration,
     ) -> Result<(), AgentError> {
-        let (id, keyspace) = (AgentId::from_stored(key)?, &self.inner.keyspace);
-        let module = self.inner.registered(&id)?;
-        let current = self.inner.quotas.incarnation(id.quota(), timeout).await?;
+        let (id, keyspace) = (AgentId::from_stored(key)?, self.keyspace);
+        let module = self.registry.module(id.module()).ok_or_else(|| self.nodes.unknown_module(id.module()))?;
+        let current = self.quotas.incarnation(id.quota(), timeout).await?;
         // Only the leader may say that a page is not needed. But a needless page just expires, so any replica may say
         // that the agent is absent. An agent that only a job has created is replaced.
         if !replace
-            && !self.inner.registry.jobs.by_agent.contains_key(&id)
+            && !self.registry.jobs.by_agent.contains_key(&id)
             && self.has_cell((key, current), MAX_AGE_OF_ABSENCE, timeout).await?
             && self.has_cell((key, current), Duration::ZERO, timeout).await?
         {
@@ -92,12 +92,12 @@ impl Agents {
 
     /// Whether the agent exists in the incarnation `current` of its quota.
     async fn has_cell(
-        &self,
+        self,
         (key, current): (&str, u64),
         max_age: Duration,
         timeout: Duration,
     ) -> Result<bool, AgentError> {
-        match self.inner.keyspace.query(key, AgentQuery::Cell).max_age(max_age).timeout(timeout).await {
+        match self.keyspace.query(key, AgentQuery::Cell).max_age(max_age).timeout(timeout).await {
             Ok(AgentAnswer::Cell { incarnation, .. }) => Ok(incarnation == current),
             Ok(_) | Err(KvError::KeyNotFound { .. }) => Ok(false),
             Err(error) => Err(error.into()),

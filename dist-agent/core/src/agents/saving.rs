@@ -11,47 +11,59 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raft_kv::request::ScanCursor;
-use raft_kv::{KeyedValue as _, KvError, Once, PROGRAM, Remembered, VersionPage, VersionScan, fingerprint};
+use raft_kv::{KeyedValue as _, Keyspace, KvError, Once, PROGRAM, Remembered, VersionPage, VersionScan, fingerprint};
 use rafted_value::decode;
 use rafted_value::error::NotHappened;
 
-use super::{Agents, unexpected_answer};
+use super::{Agents, Inner, unexpected_answer};
 use crate::error::AgentError;
 use crate::id::AgentId;
+use crate::quotas::client::Quotas;
 use crate::quotas::state::QuotaMoment;
 use crate::stored::effects::dead_letter::{DeadLetter, FORGOTTEN};
 use crate::stored::effects::outbox::{EffectId, Outbox, PendingEffect};
 use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery, AgentReply, MAX_SENT_BYTES};
 
 /// Pairs of an agent's key and its encoded *cell* (everything that is stored for the agent). In a page, the cell is empty
-/// if the agent is too large for one message. [`Agents::save_one`] then reads it.
+/// if the agent is too large for one message. [`Saver::save_one`] then reads it.
 type Cells = Vec<(String, Vec<u8>)>;
 
 /// The id of a checkpoint, and its moment in the quota group. Without that moment, the present quotas count.
 pub type SavedAt = (u64, Option<QuotaMoment>);
 
-impl Agents {
+/// Reads agents for a backup, and keeps the cluster's record of backups.
+#[derive(Clone, Copy)]
+pub struct Saver<'a> {
+    pub(super) keyspace: &'a Keyspace<AgentCell>,
+    pub(super) quotas: &'a Quotas,
+}
+
+impl<'a> Saver<'a> {
+    /// Borrows the needed handles of `agents`.
+    pub fn new(agents: &'a Agents) -> Self {
+        let Inner { keyspace, quotas, .. } = &*agents.inner;
+        Self { keyspace, quotas }
+    }
+
     /// Reads the next batch of agents, and returns it with the cursor for the next call. Pass `None` as `from` in the
     /// first call. Skips agents whose quota (tenant) was deleted.
-    #[doc(hidden)]
     pub async fn save(
-        &self,
+        self,
         from: Option<ScanCursor>,
         timeout: Duration,
     ) -> Result<(Cells, Option<ScanCursor>), AgentError> {
-        let scan = self.inner.keyspace.scan(AgentQuery::Cell, from).timeout(timeout).await?;
+        let scan = self.keyspace.scan(AgentQuery::Cell, from).timeout(timeout).await?;
         Ok((self.of_existing_quotas(None, scan.keys, timeout).await?.ok_or_else(unexpected_answer)?, scan.next))
     }
 
-    /// Like [`Agents::save`], but reads a checkpoint. Returns `None` if the checkpoint is lost.
-    #[doc(hidden)]
+    /// Like [`Saver::save`], but reads a checkpoint. Returns `None` if the checkpoint is lost.
     pub async fn save_at(
-        &self,
+        self,
         (checkpoint, moment): SavedAt,
         from: Option<ScanCursor>,
         timeout: Duration,
     ) -> Result<Option<(Cells, Option<ScanCursor>)>, AgentError> {
-        let keyspace = &self.inner.keyspace;
+        let keyspace = self.keyspace;
         let Some(scan) = keyspace.scan_at(checkpoint, AgentQuery::Cell, from).timeout(timeout).await? else {
             return Ok(None);
         };
@@ -60,10 +72,9 @@ impl Agents {
         Ok(self.without_finished_effects(checkpoint, cells, timeout).await?.map(|cells| (cells, scan.next)))
     }
 
-    /// Like [`Agents::save_at`], for one agent. `is_of_all_shards` is `false` if only its shard has the checkpoint.
-    #[doc(hidden)]
+    /// Like [`Saver::save_at`], for one agent. `is_of_all_shards` is `false` if only its shard has the checkpoint.
     pub async fn save_one(
-        &self,
+        self,
         ((checkpoint, moment), is_of_all_shards): (SavedAt, bool),
         key: &str,
         timeout: Duration,
@@ -77,16 +88,15 @@ impl Agents {
         if is_of_all_shards { self.without_finished_effects(checkpoint, cells, timeout).await } else { Ok(Some(cells)) }
     }
 
-    /// Like [`Agents::save_at`], but lists all agents with their versions. Only the changed ones have an answer, which
+    /// Like [`Saver::save_at`], but lists all agents with their versions. Only the changed ones have an answer, which
     /// is their cell. An agent with waiting effects counts as changed, because its targets may have run them.
-    #[doc(hidden)]
     pub async fn save_changed(
-        &self,
+        self,
         (checkpoint, moment): SavedAt,
         mut scan: VersionScan,
         timeout: Duration,
     ) -> Result<Option<VersionPage>, AgentError> {
-        let (keyspace, quotas) = (&self.inner.keyspace, &self.inner.quotas);
+        let (keyspace, quotas) = (self.keyspace, self.quotas);
         let mut page = loop {
             let page = keyspace.versions_at(checkpoint, scan.clone(), AgentQuery::Cell, timeout).await?;
             let Some(page) = page else { return Ok(None) };
@@ -128,12 +138,12 @@ impl Agents {
 
     /// Asks for an agent's cell in a checkpoint, if necessary in parts. Returns `None` if the checkpoint is lost.
     pub(super) async fn whole_cell(
-        &self,
+        self,
         checkpoint: u64,
         key: &str,
         timeout: Duration,
     ) -> Result<Option<AgentAnswer>, AgentError> {
-        let ask = |query| self.inner.keyspace.query_at(checkpoint, key, query, timeout);
+        let ask = |query| self.keyspace.query_at(checkpoint, key, query, timeout);
         let (first, mut whole) = (ask(AgentQuery::Cell).await?, Vec::new());
         let Some(AgentAnswer::Failed(reason)) = &first else { return Ok(first) };
         // A leader that knows only forms 6 cannot decode the query.
@@ -158,12 +168,12 @@ impl Agents {
     }
 
     async fn without_finished_effects(
-        &self,
+        self,
         checkpoint: u64,
         mut cells: Cells,
         timeout: Duration,
     ) -> Result<Option<Cells>, AgentError> {
-        let keyspace = &self.inner.keyspace;
+        let keyspace = self.keyspace;
         let (mut senders, mut requests) = (Vec::new(), Vec::new());
         for (key, bytes) in &mut cells {
             let Ok(cell @ AgentCell { outbox: Some(_), .. }) = AgentCell::from_saved(bytes) else { continue };
@@ -191,13 +201,13 @@ impl Agents {
     }
 
     async fn of_existing_quotas(
-        &self,
+        self,
         moment: Option<QuotaMoment>,
         answers: Vec<(String, AgentAnswer)>,
         timeout: Duration,
     ) -> Result<Option<Cells>, AgentError> {
         let quotas = answers.iter().filter_map(|(key, _)| AgentCell::account(key)).collect();
-        let Some(incarnations) = self.inner.quotas.incarnations_at(moment, quotas, timeout).await? else {
+        let Some(incarnations) = self.quotas.incarnations_at(moment, quotas, timeout).await? else {
             return Ok(None);
         };
         let mut cells = Vec::new();

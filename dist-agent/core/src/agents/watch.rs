@@ -92,7 +92,7 @@ impl AgentWatch {
         let incarnation = inner.quotas.incarnation(self.id.quota(), QUOTA_TIMEOUT).await?;
         let query = match &self.query {
             Some(query) => {
-                let caller = self.agents.checked_caller(self.module, query, &self.caller)?;
+                let caller = self.module.check_query(query, &self.caller)?;
                 let query = self.adapted.as_ref().map_or(query, |adapted| &adapted.query).clone();
                 UserQuery { incarnation, version, query }.sent_by(caller)
             }
@@ -132,7 +132,9 @@ impl AgentWatch {
                     self.watch = None;
                     continue;
                 }
-                Some((AgentAnswer::UnknownModule, _)) => return Err(self.agents.inner.unknown_module(&self.id)),
+                Some((AgentAnswer::UnknownModule, _)) => {
+                    return Err(self.agents.inner.nodes.unknown_module(self.id.module()));
+                }
                 Some((AgentAnswer::OtherVersion { known }, _)) => {
                     let query = self.query.as_ref().and_then(|query| self.module.adapt_query(version, known, query));
                     let (version, query) =

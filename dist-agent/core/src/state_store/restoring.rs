@@ -6,7 +6,7 @@ use rafted_value::{decode, encode};
 
 use super::{SavedState, StateCommand, StateReply, WorkerState};
 use crate::agent::Agent;
-use crate::agents::Agents;
+use crate::agents::{Agents, Restorer, UntypedAgents};
 use crate::caller::Caller;
 use crate::error::AgentError;
 use crate::id::AgentId;
@@ -37,7 +37,9 @@ pub async fn restore(
     timeout: Duration,
 ) -> Result<bool, AgentError> {
     let id = AgentId::from_stored(key)?;
-    let Some((cell, state)) = without_tokens(&cell) else { return agents.restore(key, cell, replace, timeout).await };
+    let Some((cell, state)) = without_tokens(&cell) else {
+        return Restorer::new(agents).restore(key, cell, replace, timeout).await;
+    };
     let worker = agents.agent::<WorkerState>(id.quota(), id.key())?;
     for _ in 0..MAX_RESTORES {
         match worker.query(()).timeout(timeout).await {
@@ -46,13 +48,14 @@ pub async fn restore(
                 let save = StateCommand::Save(SavedState { token, state: state.clone() });
                 let save = encode(&save).map_err(|error| AgentError::TooLarge { reason: error.to_string() })?;
                 // Unlike the worker's handle, this method also works while the restore blocks the clients.
-                let reply = agents.command_from(Caller::Program, &id, save.to_vec(), None, timeout).await?;
+                let reply =
+                    UntypedAgents::new(agents).command_from(Caller::Program, &id, save.to_vec(), None, timeout).await?;
                 if matches!(decode(&reply), Ok(StateReply::Done { .. })) {
                     return Ok(true);
                 }
             }
             Err(AgentError::AgentNotFound { .. }) => {
-                if agents.restore(key, cell.clone(), false, timeout).await? {
+                if Restorer::new(agents).restore(key, cell.clone(), false, timeout).await? {
                     return Ok(true);
                 }
             }

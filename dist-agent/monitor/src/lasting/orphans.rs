@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dist_agent_api::bodies::{Problem, Severity};
-use dist_agent_core::agents::Agents;
 use dist_agent_core::agents::listing::first_agents;
 use dist_agent_core::agents::nodes::modules_of;
+use dist_agent_core::agents::{Agents, Inspector};
 use dist_agent_core::id::AgentId;
 use parking_lot::Mutex;
 use raft_fleet::info::NodeState;
@@ -53,7 +53,7 @@ impl Orphans {
     async fn all_exist(&self, agents: &Agents) -> bool {
         let examples = self.0.lock().clone();
         for id in examples {
-            if matches!(agents.is_orphan(&id, CHECK_INTERVAL).await, Ok(false)) {
+            if matches!(Inspector::new(agents).is_orphan(&id, CHECK_INTERVAL).await, Ok(false)) {
                 return false;
             }
         }

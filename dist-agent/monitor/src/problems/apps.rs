@@ -2,6 +2,7 @@
 
 use dist_agent_app::health::Problem as AppProblem;
 use dist_agent_app::pool::Pool;
+use dist_agent_core::agents::LocalAgents;
 use dist_agent_core::agents::app_classes::{ASIDE_ATTRIBUTE, CLASSES_ATTRIBUTE, listed};
 use raft_fleet::info::{NodeInfo, NodeState};
 
@@ -38,7 +39,7 @@ pub(crate) fn missing(serving: &Serving) -> Vec<Problem> {
     let mut served = Vec::from_iter(nodes.iter().flat_map(|node| listed(node, CLASSES_ATTRIBUTE)));
     served.sort_unstable();
     served.dedup();
-    served.retain(|class| serving.agents.version_for_all(class) > 0);
+    served.retain(|class| LocalAgents::new(&serving.agents).version_for_all(class) > 0);
     let has_no_app = |node: &&NodeInfo| {
         !served.is_empty()
             && node.attributes.contains_key(ASIDE_ATTRIBUTE)

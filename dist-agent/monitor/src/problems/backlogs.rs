@@ -18,7 +18,7 @@ pub(super) fn of_this_node(serving: &Serving) -> Vec<Problem> {
     backlogs
         .iter()
         .flat_map(|(sink, backlog)| {
-            of_sink(node, (sink, serving.agents.sink_timeout(sink).unwrap_or_default()), backlog, now)
+            of_sink(node, (sink, serving.agents.registry().sink_timeout(sink).unwrap_or_default()), backlog, now)
         })
         .collect()
 }

@@ -2,6 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use dist_agent_core::agents::LocalAgents;
 use dist_agent_core::agents::delivery::schedule::StuckEffects;
 use dist_agent_core::state_machine::local_state::effect_health::{KeptLetters, Refusals};
 use dist_agent_core::state_machine::size_warning::NearLimit;
@@ -10,7 +11,7 @@ use super::{BuildProblem as _, Problem, Serving, Severity};
 
 pub(super) fn of_this_node(serving: &Serving, now: SystemTime) -> impl Iterator<Item = Problem> {
     let (node, health) = (serving.fleet().name().as_str(), &serving.agents.registry().local.effect_health);
-    let stuck = serving.agents.stuck_effects().map(|stuck| stuck_effects(node, &stuck, now));
+    let stuck = LocalAgents::new(&serving.agents).stuck_effects().map(|stuck| stuck_effects(node, &stuck, now));
     let refusals = health.refusals(serving.fleet().store().clock().wall());
     let kept = dead_letters(node, &health.kept.lock());
     let [states, collections] = [true, false].map(|is_state| near_limit(node, is_state, &health.near_limit.lock()));

@@ -7,6 +7,7 @@ use axum::extract::{Request, State};
 use dist_agent_api::Role;
 use dist_agent_api::bodies::{ModuleList, ModuleRow, WhoAmI};
 use dist_agent_auth::ApiClient;
+use dist_agent_core::agents::LocalAgents;
 use dist_agent_core::agents::nodes::modules_of;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_json::{indexes, methods};
@@ -41,7 +42,7 @@ pub(super) async fn modules(State(shared): State<Shared>) -> Result<Answer<Modul
         let lacking = known.iter().filter(|(_, modules)| !modules.contains_key(module)).map(|(node, _)| *node);
         ModuleRow {
             name: (*module).to_owned(),
-            version: serving.agents.version_for_all(module),
+            version: LocalAgents::new(&serving.agents).version_for_all(module),
             newest: *newest,
             lacking: lacking.map(str::to_owned).collect(),
             methods: shared.codecs.get(module).and_then(|codec| Some(methods::rows(codec.description()?))),

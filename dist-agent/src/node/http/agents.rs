@@ -23,7 +23,7 @@ use dist_agent_api::bodies::{
 };
 use dist_agent_auth::Action;
 use dist_agent_core::agents::delivery::dead_letters::DeadLetterSummary;
-use dist_agent_core::agents::{CommandDetails, Cost, QueryOptions};
+use dist_agent_core::agents::{CommandDetails, Cost, Inspector, Outboxes, QueryOptions, UntypedAgents};
 use dist_agent_core::caller::Caller;
 use dist_agent_core::error::AgentError;
 use dist_agent_core::id::AgentId;
@@ -74,10 +74,17 @@ pub(super) async fn run_command(
             })?;
         (command, json.len())
     };
-    serving.agents.check_admission(id, options.rate_limit, Cost::Command, options.timeout()).await?;
+    UntypedAgents::new(&serving.agents)
+        .check_admission(id, options.rate_limit, Cost::Command, options.timeout())
+        .await?;
     let hint = LeaderHint::of_agent(&serving.kv, id, &options);
     let (timeout, bytes) = (options.timeout(), command.len());
-    let sent = serving.agents.command_in_detail((caller, id), (command, options.idempotency), (false, false), timeout);
+    let sent = UntypedAgents::new(&serving.agents).command_in_detail(
+        (caller, id),
+        (command, options.idempotency),
+        (false, false),
+        timeout,
+    );
     let reply = reply_of(&*codec, sent.await?, (json_bytes, bytes), |error| match codec.description() {
         Some(_) => reply_without_json(error),
         // Users' agents on the trait keep their released code.
@@ -144,7 +151,7 @@ pub(super) async fn run_query(
     })?;
     let hint = if max_age.is_zero() { LeaderHint::of_agent(&serving.kv, id, &options) } else { LeaderHint::default() };
     let options = QueryOptions { caller, rate: options.rate_limit, max_age, timeout: options.timeout() };
-    let found = serving.agents.query_with(id, query, options).await?;
+    let found = UntypedAgents::new(&serving.agents).query_with(id, query, options).await?;
     let found = codec.answer(&found).map_err(|error| ApiError::new(Code::Internal, error.to_string()))??;
     let bytes = r#"{"answer":}"#.len() + found.get().len();
     Ok(Answer::sized_json(&QueryAnswer { answer: found }, bytes)?.with_hint(hint))
@@ -167,7 +174,7 @@ pub(super) async fn end(
     let id = id?;
     let timeout = options.timeout();
     check_deletable(&shared, &serving, &id, timeout).await?;
-    match serving.agents.end(&id, options.idempotency, force, timeout).await {
+    match UntypedAgents::new(&serving.agents).end(&id, options.idempotency, force, timeout).await {
         Err(AgentError::AgentNotFound { .. }) => {
             Err(ApiError::new(Code::AgentNotFound, format!("nothing was ended, because there was no agent {id}")))
         }
@@ -191,9 +198,9 @@ pub(super) async fn list(
             return Err(ApiError::invalid("dead_letters and effects_waiting are both set: send two requests"));
         }
         module.map(|module| codec(&shared, module)).transpose()?;
-        let page = (after.as_deref(), limit);
-        let (rows, next) =
-            agents.search_outboxes((&quota, module), page, options.timeout(), effects::waiting_summary).await?;
+        let deadline = rafted_value::deadline_in(options.timeout());
+        let page = agents.list(&quota, module, after.as_deref(), limit, options.timeout()).await?;
+        let (rows, next) = Outboxes::new(agents).search_outboxes(page, deadline, effects::waiting_summary).await?;
         return listed_page(rows, next);
     }
     if listed.dead_letters {
@@ -218,7 +225,8 @@ pub(super) async fn list_all(
 ) -> Result<Answer<AgentList>, ApiError> {
     let page = Page::new(listed.cursor, listed.limit);
     let (after, limit, agents) = (page.after()?, page.limit()?, &shared.serving()?.agents);
-    let found = agents.list_all(listed.module.as_deref(), after.as_deref(), limit, options.timeout()).await?;
+    let found =
+        Inspector::new(agents).list_all(listed.module.as_deref(), after.as_deref(), limit, options.timeout()).await?;
     let rows = found.agents.iter().map(|id| AgentRow { quota: Some(id.quota().to_owned()), ..row(id) });
     listed_page(rows.collect(), found.next)
 }
@@ -271,7 +279,7 @@ pub(super) fn codec(shared: &Shared, module: &str) -> Result<Arc<dyn Codec>, Api
 /// Also accepts an existing agent whose module no node has, so that it can still be deleted.
 async fn check_deletable(shared: &Shared, serving: &Serving, id: &AgentId, timeout: Duration) -> Result<(), ApiError> {
     let Err(unknown) = codec(shared, id.module()) else { return Ok(()) };
-    if serving.agents.is_orphan(id, timeout).await? { Ok(()) } else { Err(unknown) }
+    if Inspector::new(&serving.agents).is_orphan(id, timeout).await? { Ok(()) } else { Err(unknown) }
 }
 
 fn reply_without_json(error: impl std::fmt::Display) -> ApiError {

@@ -9,6 +9,7 @@ use axum::response::{IntoResponse, Response};
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{KeyList, KeyListQuery};
 use dist_agent_api::headers::{from_etag, to_etag};
+use dist_agent_core::agents::UntypedAgents;
 use dist_agent_core::agents::keys::check_key;
 use dist_agent_core::blob::{Blob, BlobCommand};
 use dist_agent_core::id::check_name;
@@ -60,7 +61,9 @@ pub(super) async fn put(
     let lifetime = expiry::lifetime_millis(&headers)?;
     let bytes: Vec<u8> = options.body(body).await?.into();
     let deadline = rafted_value::deadline_in(options.timeout());
-    serving.agents.check_room_for(&keyspace, (&key, &bytes), options.idempotency.as_ref(), deadline).await?;
+    UntypedAgents::new(&serving.agents)
+        .check_room_for(&keyspace, (&key, &bytes), options.idempotency.as_ref(), deadline)
+        .await?;
     let command = match lifetime {
         Some(millis) => BlobCommand::PutFor(Box::new((bytes, millis))),
         None => BlobCommand::Put(bytes),

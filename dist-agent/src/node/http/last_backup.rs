@@ -5,6 +5,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use dist_agent_api::bodies::{EndBackupSchedule, RecordBackup, ScheduleBackups};
 use dist_agent_api::{Code, Location};
+use dist_agent_core::agents::Saver;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::quotas::state::{BackupStep, MAX_SCHEDULES, StoredBackup};
 
@@ -24,7 +25,9 @@ pub(super) async fn stored(
 ) -> Result<StatusCode, ApiError> {
     let RecordBackup { target, moment_ms, full, unsaved_agents } = from_json(&body)?;
     let backup = StoredBackup { target: checked(&target)?, moment: moment_ms.unwrap_or(u64::MAX), unsaved_agents };
-    shared.serving()?.agents.change_backups(BackupStep::Stored { backup, is_full: full }, options.timeout()).await?;
+    Saver::new(&shared.serving()?.agents)
+        .change_backups(BackupStep::Stored { backup, is_full: full }, options.timeout())
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -38,7 +41,7 @@ pub(super) async fn schedule(
         return Err(ApiError::invalid(format!("every_ms is {every_ms}: use 1 to {MAX_EVERY_MS}")));
     }
     let step = BackupStep::Schedule { target: checked(&target)?, every_ms, failed_removals };
-    if shared.serving()?.agents.change_backups(step, options.timeout()).await? {
+    if Saver::new(&shared.serving()?.agents).change_backups(step, options.timeout()).await? {
         return Ok(StatusCode::NO_CONTENT);
     }
     let target = Location::new(target);
@@ -55,7 +58,10 @@ pub(super) async fn end_schedule(
     body: Bytes,
 ) -> Result<StatusCode, ApiError> {
     let EndBackupSchedule { target } = from_json(&body)?;
-    if shared.serving()?.agents.change_backups(BackupStep::EndSchedule(checked(&target)?), options.timeout()).await? {
+    if Saver::new(&shared.serving()?.agents)
+        .change_backups(BackupStep::EndSchedule(checked(&target)?), options.timeout())
+        .await?
+    {
         return Ok(StatusCode::NO_CONTENT);
     }
     let message = format!("{:?} has no schedule: give the repository as `ctl status` shows it", Location::new(target));

@@ -6,6 +6,7 @@ use axum::body::Body;
 use axum::extract::State;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{Conversion, Convert, Convertible, Hold, Upgrade, UpgradedNode};
+use dist_agent_core::agents::Conversions;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::message::AGENTS_KEYSPACE;
 use dist_agent_monitor::serving::Serving;
@@ -58,7 +59,7 @@ pub(super) async fn release(State(shared): State<Shared>, options: Options) -> R
 }
 
 pub(super) async fn convertible(State(shared): State<Shared>) -> Result<Answer<Convertible>, ApiError> {
-    Answer::json(&Convertible { modules: shared.serving()?.agents.convertible_modules() })
+    Answer::json(&Convertible { modules: Conversions::new(&shared.serving()?.agents).convertible_modules() })
 }
 
 pub(super) async fn convert(
@@ -68,7 +69,7 @@ pub(super) async fn convert(
 ) -> Result<Answer<Conversion>, ApiError> {
     let serving = shared.serving()?;
     let request: Convert = from_json(&options.json(body).await?)?;
-    Answer::json(&serving.agents.conversion_step(request, options.timeout()).await?)
+    Answer::json(&Conversions::new(&serving.agents).conversion_step(request, options.timeout()).await?)
 }
 
 fn describe(serving: &Serving, is_stale: bool) -> Upgrade {

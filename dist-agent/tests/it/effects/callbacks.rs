@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use dist_agent::{AgentId, Agents, SinkAnswer};
+use dist_agent_core::agents::{Histories, Inspector};
 use tokio::time::sleep;
 
 use self::buyer::Buyer;
@@ -149,7 +150,7 @@ async fn a_rewind_brings_back_the_instance_that_awaits_a_callback() {
         ann.close().await.unwrap();
         ann.buy(false, String::new()).await.unwrap();
     }
-    agents.rewind(&address, time, newest().await.id, true, TIMEOUT).await.unwrap();
+    Histories::new(agents).rewind(&address, time, newest().await.id, true, TIMEOUT).await.unwrap();
     agents.quotas().put("far", None, TIMEOUT).await.unwrap();
     eventually("the later calls are letters", 20, async || letters(agents, "default/buyer/ann").await.len()).await;
     eventually("the first callback arrives", Some(vec!["bought".to_owned()]), async || notes(agents, "ann").await)
@@ -164,7 +165,7 @@ async fn the_answer_of_a_sink_does_not_bring_back_an_agent_with_methods() {
         node.agents.get::<Buyer>("default", key).unwrap().mail_much().await.unwrap();
         node.agents.get::<Buyer>("default", key).unwrap().mail_and_end(erases).await.unwrap();
         sleep(TIMEOUT).await;
-        let stored = node.agents.stored(&id(&format!("default/buyer/{key}")), TIMEOUT).await.unwrap();
+        let stored = Inspector::new(&node.agents).stored(&id(&format!("default/buyer/{key}")), TIMEOUT).await.unwrap();
         assert_eq!((stored.state, stored.effects_waiting, stored.dead_letters), (None, 0, if erases { 0 } else { 4 }));
     }
     node.stop().await;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dist_agent::{AgentId, Delivery, NotDelivered, SinkAnswer};
+use dist_agent_core::agents::{Outboxes, Restorer, Saver};
 use dist_agent_core::stored::command::Command;
 use dist_agent_core::stored::message::Repair;
 use parking_lot::Mutex;
@@ -92,7 +93,7 @@ async fn a_letter_keeps_its_id_unless_its_sink_has_rejected_it() {
         if text == "down" {
             let (repair, effect) = (Repair::GiveUpAndKeepId, calls.lock().first().cloned());
             let command = |incarnation| Command::Repair { incarnation, repair, id: effect.clone() };
-            agents.change_outbox(&id, command, (None, ""), Instant::now() + TIMEOUT).await.unwrap();
+            Outboxes::new(agents).change_outbox(&id, command, (None, ""), Instant::now() + TIMEOUT).await.unwrap();
             sleep(TIMEOUT).await;
         }
         let before = calls.lock().len();
@@ -109,13 +110,14 @@ async fn a_restored_timer_repeats_the_ids_of_its_deliveries() {
     let (agents, key) = (&node.agents, "default/plan/ann");
     agents.get::<Plan>("default", "ann").unwrap().subscribe().await.unwrap();
     let checkpoint = node.kv.take_checkpoint(Vec::new(), TIMEOUT).await.unwrap().unwrap().id;
-    let (_, cell) = agents.save_one(((checkpoint, None), true), key, TIMEOUT).await.unwrap().unwrap().remove(0);
-    let (stamp, rows, _) = agents.save_rows(checkpoint, (key, Vec::new()), TIMEOUT).await.unwrap().unwrap();
+    let (_, cell) =
+        Saver::new(agents).save_one(((checkpoint, None), true), key, TIMEOUT).await.unwrap().unwrap().remove(0);
+    let (stamp, rows, _) = Saver::new(agents).save_rows(checkpoint, (key, Vec::new()), TIMEOUT).await.unwrap().unwrap();
     sleep(TIMEOUT).await;
     let first = take_ids(&calls);
     assert_eq!(first.len(), 4);
-    agents.restore_rows((key, stamp), rows, true, TIMEOUT).await.unwrap();
-    agents.restore(key, cell, true, TIMEOUT).await.unwrap();
+    Restorer::new(agents).restore_rows((key, stamp), rows, true, TIMEOUT).await.unwrap();
+    Restorer::new(agents).restore(key, cell, true, TIMEOUT).await.unwrap();
     sleep(TIMEOUT).await;
     assert_eq!(take_ids(&calls), first);
     node.stop().await;

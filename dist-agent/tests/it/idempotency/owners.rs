@@ -94,8 +94,7 @@ async fn the_keys_of_a_deleted_tenant_end_with_it() {
             account.command(Command::Deposit(100 * life)).await.unwrap();
             deposit_twice(account, life).await;
         }
-        // This stands for the restore of another tenant with this name.
-        agents.restore_key_scope("acme", 7, TIMEOUT).await.unwrap();
+        // This stands for the restore of another tenant with this Restorer::new(&name.agents).restore_key_scope("acme", 7, TIMEOUT).await.unwrap();
         deposit_twice(&account, life).await;
         for _ in 0..2 {
             ended.end().run_once("ending").await.unwrap();

@@ -5,6 +5,7 @@ use std::time::Duration;
 use dist_agent::errors::ErrorCode;
 use dist_agent::testing::TestAgents;
 use dist_agent::{Caller, Role};
+use dist_agent_core::agents::Inspector;
 
 use crate::in_process::{cluster, eventually, stop_all};
 
@@ -107,8 +108,12 @@ async fn each_call_gets_one_answer_or_becomes_a_dead_letter() {
     me.ask("unknown".into(), "serves".into(), 0, 1).await.unwrap();
     me.send("refuses".into()).await.unwrap();
     me.send("missing".into()).await.unwrap();
-    let outbox =
-        async || agents.stored(me.id(), Duration::from_secs(5)).await.map(|me| (me.effects_waiting, me.dead_letters));
+    let outbox = async || {
+        Inspector::new(agents)
+            .stored(me.id(), Duration::from_secs(5))
+            .await
+            .map(|me| (me.effects_waiting, me.dead_letters))
+    };
     eventually("the answers", Ok(ENDS.to_owned()), async || me.ends().await).await;
     eventually("the dead letters", Ok((0, 3)), outbox).await;
     assert_eq!(me.ends().await.unwrap(), ENDS);

@@ -8,6 +8,7 @@ use dist_agent::generated::IndexValue;
 use dist_agent::search::SearchPages;
 use dist_agent::testing::TestAgents;
 use dist_agent_core::agent::indexes::Index;
+use dist_agent_core::agents::Searches;
 use dist_agent_core::agents::finding::Selection;
 
 use self::ticket::{Status, Team};
@@ -156,15 +157,16 @@ async fn a_client_gets_complete_results_or_an_error() {
     assert_eq!(of_ann().range(0..).count().await, Ok(3));
 
     let mut newer = Selection::new("q", "ticket", Index::new("by_owner", "(String, i8)", 2));
-    let error = client.count_page(&newer).await.unwrap_err();
+    let error = Searches::new(&client).count_page(&newer).await.unwrap_err();
     assert!(error.code() == ErrorCode::IndexBuilding && error.to_string().contains("all nodes"), "{error}");
     newer.allows_incomplete = true;
-    assert_eq!(client.count_page(&newer).await, Ok((0, None)));
+    assert_eq!(Searches::new(&client).count_page(&newer).await, Ok((0, None)));
 
     let at_node = || nodes[0].agents.find::<Ticket>("q").by_owner().timeout(TIMEOUT).count();
     assert_eq!(at_node().await, Ok(5), "the node now has the quota in its cache");
     newer.allows_incomplete = false;
-    let (waiting, deleted) = tokio::join!(client.count_page(&newer), client.quotas().delete("q", TIMEOUT));
+    let (waiting, deleted) =
+        tokio::join!(Searches::new(&client).count_page(&newer), client.quotas().delete("q", TIMEOUT));
     assert_eq!((waiting.unwrap_err().code(), deleted), (ErrorCode::QuotaNotFound, Ok(())));
     client.quotas().put("q", None, TIMEOUT).await.unwrap();
     client.get::<Ticket>("q", "f").unwrap().open("bob".to_owned(), 1).timeout(TIMEOUT).await.unwrap();

@@ -8,6 +8,7 @@ use dist_agent::requests::IdempotencyKey;
 use dist_agent::{Agent, AgentError, AgentId, Agents, AgentsConfig, Outcome, Registry};
 use dist_agent_api::bodies::{Conversion, Convert};
 use dist_agent_core::agents::saved_versions::check_conversions;
+use dist_agent_core::agents::{Conversions, Histories, Inspector, Restorer, Saver};
 use raft_kv::{KeyedTypes, RowBatch};
 use testkit::fleet::World;
 
@@ -78,7 +79,7 @@ hall!(retired (, oldest = 3) {} {} 1 {});
 pub(super) async fn convert(agents: &Agents, module: &str, force: bool) -> Result<Conversion, AgentError> {
     let mut request = Convert { module: module.into(), force, ..Convert::default() };
     loop {
-        match agents.conversion_step(request.clone(), TIMEOUT).await? {
+        match Conversions::new(agents).conversion_step(request.clone(), TIMEOUT).await? {
             progress if progress.stage == "ended" => return Ok(progress),
             progress => request.progress = Some(progress),
         }
@@ -152,7 +153,7 @@ async fn an_old_row_in_a_backup_is_noticed_and_a_retry_crosses_the_conversion() 
     let hall = agents.get::<marked::Hall>("default", "h").unwrap();
     let add = async |seats: u32| hall.add(seats).run_once("once").await;
     assert_eq!(add(1).await, Ok(2));
-    let (key, saved) = agents.save(None, TIMEOUT).await.unwrap().0.remove(0);
+    let (key, saved) = Saver::new(agents).save(None, TIMEOUT).await.unwrap().0.remove(0);
     let check = |program: Registry| check_conversions(&program, &id, &saved, &mut std::iter::empty());
     assert_eq!(check(registry::<marked::Hall>()), Ok(()));
     assert!(check(registry::<retired::Hall>()).unwrap_err().contains("a row has version 1"));
@@ -160,7 +161,7 @@ async fn an_old_row_in_a_backup_is_noticed_and_a_retry_crosses_the_conversion() 
     assert!(convert(agents, "hall", true).await.unwrap().retired);
     assert_eq!(add(1).await, Ok(2));
     assert!(matches!(add(2).await, Err(AgentError::IdempotencyConflict { .. })));
-    assert_eq!(agents.restore(&key, saved, true, TIMEOUT).await, Ok(true));
+    assert_eq!(Restorer::new(agents).restore(&key, saved, true, TIMEOUT).await, Ok(true));
     assert!(refusal(&site, 0, registry::<retired::Hall>()).contains("ctl convert hall"));
     eventually("the restored rows", Ok(1_000), async || hall.cents().await).await;
     stop_all(nodes).await;
@@ -169,11 +170,13 @@ async fn an_old_row_in_a_backup_is_noticed_and_a_retry_crosses_the_conversion() 
 /// Saves the only agent, which is large. Returns its key, its cell, and the pages of its rows with their stamp.
 pub(super) async fn save_large(agents: &Agents) -> (String, Vec<u8>, Vec<(u64, RowBatch)>) {
     let checkpoint = agents.kv().unwrap().take_checkpoint(Vec::new(), TIMEOUT).await.unwrap().unwrap();
-    let (key, cell) = agents.save_at((checkpoint.id, None), None, TIMEOUT).await.unwrap().unwrap().0.remove(0);
+    let (key, cell) =
+        Saver::new(agents).save_at((checkpoint.id, None), None, TIMEOUT).await.unwrap().unwrap().0.remove(0);
     assert!(dist_agent_core::agents::saved_rows::missing_rows(&cell).is_some());
     let (mut pages, mut from) = (Vec::new(), Some(Vec::new()));
     while let Some(position) = from {
-        let (stamp, page, next) = agents.save_rows(checkpoint.id, (&key, position), TIMEOUT).await.unwrap().unwrap();
+        let (stamp, page, next) =
+            Saver::new(agents).save_rows(checkpoint.id, (&key, position), TIMEOUT).await.unwrap().unwrap();
         pages.push((stamp, page));
         from = next;
     }
@@ -200,14 +203,14 @@ async fn a_retired_program_refuses_to_restore_or_rewind_to_old_rows() {
     restart_each(&site, &mut nodes, registry::<retired::Hall>).await;
     let agents = &nodes[0].agents;
     let newest = agents.history(&id, None, 1, TIMEOUT).await.unwrap().changes[0].id;
-    let error = agents.rewind(&id, before, newest, true, TIMEOUT).await.unwrap_err();
+    let error = Histories::new(agents).rewind(&id, before, newest, true, TIMEOUT).await.unwrap_err();
     assert!(error.to_string().contains("has retired"), "{error}");
     for ((key, cell, pages), is_new) in [(old, false), (new, true)] {
         let mut is_staged = true;
         for (stamp, page) in pages {
-            is_staged &= agents.restore_rows((&key, stamp), page, true, TIMEOUT).await.is_ok();
+            is_staged &= Restorer::new(agents).restore_rows((&key, stamp), page, true, TIMEOUT).await.is_ok();
         }
-        let restored = agents.restore(&key, cell, true, TIMEOUT).await;
+        let restored = Restorer::new(agents).restore(&key, cell, true, TIMEOUT).await;
         let is_refused = restored.as_ref().is_err_and(|error| error.to_string().contains("retired version"));
         assert_eq!((is_staged, restored.is_ok(), is_refused), (is_new, is_new, !is_new), "{restored:?}");
         assert_eq!(agents.get::<retired::Hall>("default", "h").unwrap().cents().await, Ok(500 * u64::from(SEATS + 1)));
@@ -228,7 +231,7 @@ async fn the_timer_of_a_removed_method_fires_until_the_hold_ends() {
     // Each timer has two rows.
     let add_and_count_timers = async || {
         hall.add(1).await.unwrap();
-        let rows = agents.stored(hall.id(), TIMEOUT).await.unwrap().rows;
+        let rows = Inspector::new(agents).stored(hall.id(), TIMEOUT).await.unwrap().rows;
         rows.collections().find(|(name, ..)| *name == "#timers").map(|(_, rows, _)| rows / 2)
     };
     assert_eq!(add_and_count_timers().await, Some(2));

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use dist_agent::errors::ErrorCode;
 use dist_agent::testing::TestAgents;
+use dist_agent_core::agents::Inspector;
 
 use crate::in_process::{cluster, eventually, stop_all};
 
@@ -127,7 +128,8 @@ async fn a_caller_waits_for_the_reasons_and_missing_agents_leave_no_dead_letters
         me.greet(quota.into(), key.into()).await.unwrap();
     }
     assert_eq!(me.notes().until(MINUTE, |notes| notes.len() == NOTES.len()).await.unwrap().unwrap(), NOTES);
-    let outbox = async || agents.stored(me.id(), MINUTE).await.map(|me| (me.effects_waiting, me.dead_letters));
+    let outbox =
+        async || Inspector::new(agents).stored(me.id(), MINUTE).await.map(|me| (me.effects_waiting, me.dead_letters));
     eventually("an empty outbox", Ok((0, 0)), outbox).await;
     assert_eq!(open.notes().await.unwrap(), ["built", "hello"]);
     assert_eq!(erased.notes().await.unwrap_err().code(), ErrorCode::AgentNotFound);

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use dist_agent::testing::TestAgents;
 use dist_agent::{Delivery, NotDelivered, Sink};
+use dist_agent_core::agents::LocalAgents;
 
 use self::alarm::Alarm;
 use self::depot::Depot;
@@ -171,7 +172,7 @@ async fn many_timers_of_one_agent_fire_once_and_in_order_across_a_crash() {
     let node = site.start(0, registry::<Depot>()).await.unwrap();
     let depot = node.agents.get::<Depot>("default", "a").unwrap();
     eventually("all timers fire", Ok(PARCELS), async || depot.expired().await).await;
-    assert_eq!((depot.list(1).await, node.agents.failed_timeouts().len()), (Ok(0), 0));
+    assert_eq!((depot.list(1).await, LocalAgents::new(&node.agents).failed_timeouts().len()), (Ok(0), 0));
     node.stop().await;
 }
 
@@ -196,7 +197,7 @@ async fn a_backlog_of_timers_is_retried_in_small_steps_until_its_sink_is_back() 
     let alarm = node.agents.get::<Alarm>("default", "a").unwrap();
     let names = Vec::from_iter((0..3_000).map(|n| format!("{n:04}")));
     alarm.set(names.join(" "), 1_000).await.unwrap();
-    eventually("health names the agent", 1, async || node.agents.failed_timeouts().len()).await;
+    eventually("health names the agent", 1, async || LocalAgents::new(&node.agents).failed_timeouts().len()).await;
     // The first 1,024 timers have filled the backlog.
     let overdue = alarm.overdue().await.unwrap();
     assert!(overdue > 1_500, "only {overdue} timers were not postponed");
@@ -217,7 +218,11 @@ async fn a_timer_is_blocked_neither_by_a_panicking_one_nor_by_commands() {
     alarm.set("other".into(), 1_000).await.unwrap();
     let busy = async || alarm.set("idle".into(), 3_600_000).await.and(alarm.show().await);
     eventually("the other timer fires", Ok("other | panic idle".into()), busy).await;
-    assert!(nodes[0].agents.failed_timeouts()["default/alarm/a"].reason.starts_with("the timer \"panic\""));
+    assert!(
+        LocalAgents::new(&nodes[0].agents).failed_timeouts()["default/alarm/a"]
+            .reason
+            .starts_with("the timer \"panic\"")
+    );
     alarm.repair().await.unwrap();
     eventually("the timer is retried", Ok("other panic | idle".into()), async || alarm.show().await).await;
     stop_all(nodes).await;
@@ -233,9 +238,9 @@ async fn a_failing_timer_backs_off_and_stays_in_health() {
     tokio::time::sleep(110 * SECOND).await;
     once.repair().await.and(repeating.repair().await).unwrap();
     tokio::time::sleep(35 * SECOND).await;
-    assert_eq!(nodes[0].agents.failed_timeouts().len(), 2);
+    assert_eq!(LocalAgents::new(&nodes[0].agents).failed_timeouts().len(), 2);
     tokio::time::sleep(65 * SECOND).await;
-    assert!(nodes[0].agents.failed_timeouts().is_empty());
+    assert!(LocalAgents::new(&nodes[0].agents).failed_timeouts().is_empty());
     assert_eq!(once.show().await.unwrap(), "panic |");
     stop_all(nodes).await;
 }

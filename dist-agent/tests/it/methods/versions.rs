@@ -7,6 +7,7 @@ use dist_agent::errors::ErrorCode;
 use dist_agent::testing::TestAgents;
 use dist_agent::{Agents, Effect, Registry};
 use dist_agent_core::agents::saved_versions::check_conversions;
+use dist_agent_core::agents::{Inspector, LocalAgents};
 
 use super::retiring::save_large;
 use crate::decided::lead;
@@ -264,7 +265,7 @@ async fn an_upgrade_reads_keeps_and_deletes_former_collections() {
     for _ in 0..2 {
         assert_eq!(diary.show().await, Ok((vec!["line".into()], 1)));
     }
-    let rows = nodes[0].agents.stored(diary.id(), TIMEOUT).await.unwrap().rows;
+    let rows = Inspector::new(&nodes[0].agents).stored(diary.id(), TIMEOUT).await.unwrap().rows;
     assert_eq!(Vec::from_iter(rows.collections().map(|(name, rows, _)| (name, rows))), [("marks", 0), ("lines", 1)]);
     stop_all(nodes).await;
 }
@@ -279,7 +280,7 @@ async fn a_conversion_runs_the_upgrade_of_an_idle_agent() {
     restart_each(&site, &mut nodes, registry::<counted::Diary>).await;
     assert_eq!(nodes[0].agents.convert("diary", true, TIMEOUT).await, Ok(Vec::new()));
     let diary = nodes[0].agents.get::<counted::Diary>("default", "d").unwrap();
-    assert_eq!(nodes[0].agents.stored(diary.id(), TIMEOUT).await.unwrap().state.unwrap().0, 4);
+    assert_eq!(Inspector::new(&nodes[0].agents).stored(diary.id(), TIMEOUT).await.unwrap().state.unwrap().0, 4);
     assert_eq!(diary.show().await, Ok((vec!["line".into()], 1)));
     stop_all(nodes).await;
 }
@@ -429,7 +430,7 @@ async fn a_job_continues_during_a_hold_until_its_successor_is_declared() {
     let before = last().await;
     pass_minutes(6).await;
     assert!(last().await.0 >= before.0 + 6);
-    assert!(node.agents.failed_timeouts().is_empty());
+    assert!(LocalAgents::new(&node.agents).failed_timeouts().is_empty());
 
     node.agents.hold_upgrade(false, TIMEOUT).await.unwrap();
     pass_minutes(1).await;

@@ -14,6 +14,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dist_agent::agents::Restorer;
 use dist_agent::state_machine::registry::Registry;
 use dist_agent::{AgentError, AgentId, Agents, Delivery, NotDelivered, Sink};
 use dist_agent_api::bodies::{HandleRestored, LetterChange};
@@ -345,7 +346,7 @@ async fn restore(
             None => cluster.note(format!("the restore is killed after {calls} calls, before {step:?}")),
             Some(Err(error)) if error.to_string().contains("already has data") => {
                 // The checks that follow fail if data is missing.
-                let read = async |agents: Agents| agents.restores(TIMEOUT).await;
+                let read = async |agents: Agents| Restorer::new(&agents).restores(TIMEOUT).await;
                 assert!(!requests.operate("a read of the restores", read).await.blocks_clients(), "{error}");
                 return cluster.reach("the refused repetition of a finished restore");
             }

@@ -13,6 +13,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use std::{fmt, io};
 
+use dist_agent::agents::Inspector;
 use dist_agent::node_support::backup::Block;
 use dist_agent::node_support::http_error::ApiError;
 use dist_agent::{AgentError, Agents};
@@ -276,7 +277,9 @@ async fn answer(agents: Agents, request: Request) -> Result<Reply, ApiError> {
         Request::GoLive => Reply::State(restores::go_live(node).await?),
         Request::EndRestore(asked) => Reply::State(restores::end(node, asked).await?),
         Request::HasQuota(quota) => exists(agents.quotas().get(&quota, TIMEOUT).await.map(|_| true))?,
-        Request::HasAgent(id) => exists(agents.stored(&id, TIMEOUT).await.map(|found| found.version.is_some()))?,
+        Request::HasAgent(id) => {
+            exists(Inspector::new(&agents).stored(&id, TIMEOUT).await.map(|found| found.version.is_some()))?
+        }
         Request::HistorySettings => {
             let settings = agents.history_settings(TIMEOUT).await?.into_iter();
             Reply::Histories(settings.map(|one| (one.module, one.keep.as_millis() as u64)).collect())

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dist_agent::agents::SavedAt;
+use dist_agent::agents::{SavedAt, Saver};
 use dist_agent::blob::Blob;
 use dist_agent::node_support::backup::Block;
 use dist_agent::quotas::state::QuotaMoment;
@@ -127,7 +127,7 @@ fn saved_at(hex: &str) -> SavedAt {
 async fn content_at(agents: Agents, at @ (id, _): SavedAt) -> Result<Option<Content>, AgentError> {
     let (kv, mut content, mut from) = (agents.kv().unwrap(), Content::new(), Some(None));
     while let Some(cursor) = from {
-        let Some((cells, next)) = agents.save_at(at, cursor, TIMEOUT).await? else { return Ok(None) };
+        let Some((cells, next)) = Saver::new(&agents).save_at(at, cursor, TIMEOUT).await? else { return Ok(None) };
         content.extend(cells.into_iter().map(|(key, cell)| ((String::new(), key), fingerprint(&cell))));
         from = next.map(Some);
     }

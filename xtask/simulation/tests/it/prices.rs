@@ -1,5 +1,6 @@
 //! The workload for conversions. An old client adds prices in euros, while the nodes convert them to cents.
 
+use dist_agent::agents::{Conversions, Histories, Restorer, Saver};
 use dist_agent::{AgentError, AgentId, Agents};
 use dist_agent_api::conversion::{Conversion, Convert};
 use testkit::Random;
@@ -83,7 +84,7 @@ pub async fn converted(cluster: &Cluster<'_>, mut random: Random) {
 async fn save(agents: Agents, id: AgentId) -> Result<Option<Vec<u8>>, AgentError> {
     let mut from = None;
     loop {
-        let (cells, next) = agents.save(from, TIMEOUT).await?;
+        let (cells, next) = Saver::new(&agents).save(from, TIMEOUT).await?;
         let found = cells.into_iter().find(|(key, _)| key == id.as_stored());
         if found.is_some() || next.is_none() {
             return Ok(found.map(|(_, cell)| cell));
@@ -93,14 +94,14 @@ async fn save(agents: Agents, id: AgentId) -> Result<Option<Vec<u8>>, AgentError
 }
 
 async fn restore(agents: Agents, id: AgentId, cell: Vec<u8>) -> Result<bool, AgentError> {
-    agents.restore(id.as_stored(), cell, true, TIMEOUT).await
+    Restorer::new(&agents).restore(id.as_stored(), cell, true, TIMEOUT).await
 }
 
 /// Undoes all changes but the first.
 async fn rewind(agents: Agents, id: AgentId) -> Result<(), AgentError> {
     let changes = agents.history(&id, None, dist_agent::agents::history::MAX_PAGE, TIMEOUT).await?.changes;
     let [newest, .., first] = &changes[..] else { return Ok(()) };
-    agents.rewind(&id, first.time, newest.id, true, TIMEOUT).await.map(drop)
+    Histories::new(&agents).rewind(&id, first.time, newest.id, true, TIMEOUT).await.map(drop)
 }
 
 /// Takes a step on any node. Returns the result if the conversion has ended. The next step then begins another one.
@@ -110,7 +111,7 @@ async fn step(
     random: &mut Random,
 ) -> Result<Option<Conversion>, AgentError> {
     let request = Convert { module: "prices".into(), progress: progress.clone(), ..Convert::default() };
-    let send = |agents: Agents| async move { agents.conversion_step(request, TIMEOUT).await };
+    let send = |agents: Agents| async move { Conversions::new(&agents).conversion_step(request, TIMEOUT).await };
     *progress = Some(cluster.on_node(random, send).await?);
     Ok(progress.take_if(|progress| progress.stage == "ended"))
 }

@@ -8,6 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{CHECKPOINT_LEASE, KeepCheckpoint, SavedRowsQuery, TakeCheckpoint, TakenCheckpoint};
+use dist_agent_core::agents::{Restorer, Saver};
 use dist_agent_core::node_support::backup::Block;
 use dist_agent_core::node_support::http_error::ApiError;
 use raft_fleet::info::GroupState;
@@ -46,7 +47,7 @@ pub async fn rows(node: &Node, asked: SavedRowsQuery) -> Result<(Block, Option<S
     let SavedRowsQuery { checkpoint, agent, stamp, cursor } = asked;
     let checkpoint = decoded::<Moment>(checkpoint)?.checkpoint();
     let from = cursor.map(|text| URL_SAFE_NO_PAD.decode(text)).transpose().map_err(|_| ApiError::wrong_cursor())?;
-    let page = node.agents.save_part(checkpoint.id, (&agent, stamp), from, node.timeout()).await?;
+    let page = Saver::new(&node.agents).save_part(checkpoint.id, (&agent, stamp), from, node.timeout()).await?;
     let Some((rows, next)) = page else { return Err(give_up(node, Some(checkpoint), LOST).await) };
     Ok((Block::Rows { agent, stamp, rows }, next.map(|next| URL_SAFE_NO_PAD.encode(next))))
 }
@@ -65,7 +66,7 @@ async fn ending_moves(node: &Node, without: &[String]) -> Result<Vec<String>, Kv
 
 /// Returns how often a restore has begun or ended. Fails while a restore blocks the clients.
 async fn restore_steps(node: &Node) -> Result<u64, ApiError> {
-    let restores = node.agents.restores(node.timeout()).await?;
+    let restores = Restorer::new(&node.agents).restores(node.timeout()).await?;
     if restores.blocks_clients() { Err(ApiError::new(Code::WrongState, RESTORING)) } else { Ok(restores.steps) }
 }
 
@@ -88,7 +89,7 @@ async fn describe(node: &Node, moment: Moment) -> Result<TakenCheckpoint, ApiErr
         cluster: format!("{:032x}", cluster.id),
         epochs,
         shards: shard_ends(node).await?,
-        drill: node.agents.restores(node.timeout()).await?.drill_since.is_some(),
+        drill: Restorer::new(&node.agents).restores(node.timeout()).await?.drill_since.is_some(),
     })
 }
 

@@ -4,7 +4,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use dist_agent_core::agents::saved_rows::missing_rows;
-use dist_agent_core::agents::{CELL_VERSION, SavedAt};
+use dist_agent_core::agents::{CELL_VERSION, SavedAt, Saver};
 use dist_agent_core::node_support::backup::Block;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::message::{AGENTS_KEYSPACE, AgentCell};
@@ -45,14 +45,14 @@ impl LargeAgent {
         // Read the cell before the first page, too, because only the cell shows whether any rows are missing.
         let mut agents = Vec::new();
         if checkpoint.is_none() || from.is_none() {
-            let saved = node.agents.save_one((at, of_all.is_some()), &agent, node.timeout()).await?;
+            let saved = Saver::new(&node.agents).save_one((at, of_all.is_some()), &agent, node.timeout()).await?;
             let Some(saved) = saved else { return Ok(None) };
             agents = saved;
         }
         let needs_rows = checkpoint.is_some() || agents.iter().any(|(_, cell)| missing_rows(cell).is_some());
         if let Some(from) = from.filter(|_| needs_rows) {
             let from = STANDARD.decode(from).map_err(|_| ApiError::wrong_cursor())?;
-            let page = node.agents.save_rows(id, (&agent, from), node.timeout()).await?;
+            let page = Saver::new(&node.agents).save_rows(id, (&agent, from), node.timeout()).await?;
             return Ok(page.map(|(stamp, rows, next)| {
                 let next =
                     Self { agent: agent.clone(), checkpoint: Some(id), from: next.map(|next| STANDARD.encode(next)) };

@@ -2,7 +2,7 @@
 
 use dist_agent_api::Code;
 use dist_agent_api::bodies::SavedValuesQuery;
-use dist_agent_core::agents::CELL_VERSION;
+use dist_agent_core::agents::{CELL_VERSION, Saver};
 use dist_agent_core::blob::Blob;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::message::AGENTS_KEYSPACE;
@@ -21,7 +21,7 @@ pub async fn read(node: &Node, asked: SavedValuesQuery) -> Result<Vec<u8>, ApiEr
         .ok_or_else(|| ApiError::invalid(format!("lower is {lower}: it must not be above upper, which is {upper}")))?;
     let scan = VersionScan { range, after, known_version, known_stamp };
     let page = match is_agents {
-        true => node.agents.save_changed(moment.saved_at(), scan, node.timeout()).await?,
+        true => Saver::new(&node.agents).save_changed(moment.saved_at(), scan, node.timeout()).await?,
         false => {
             let page = node.kv.keyspace::<Blob>(&keyspace).versions_at(checkpoint.id, scan, (), node.timeout()).await;
             if let Err(KvError::KeyspaceNotFound { .. }) = page {

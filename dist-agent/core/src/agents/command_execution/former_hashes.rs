@@ -10,7 +10,6 @@ use rafted_value::{WireError, decode, encode_to_vec};
 use crate::agent::Agent;
 use crate::agent::versions::FIRST_VERSION;
 use crate::agent::versions::conversions::guarded;
-use crate::agents::Agents;
 
 /// A header has these bytes, a floor and a hash. Its 32 bytes keep the command aligned.
 const MAGIC: &[u8; 20] = b"\0former hash of\xFF\xFE\xFD\xFC\0";
@@ -39,26 +38,22 @@ impl FormerHashes {
     }
 }
 
-impl Agents {
-    /// Encodes a command that was parsed from JSON, for [`Agents::command_from`].
-    #[doc(hidden)]
-    pub fn encode_parsed<A: Agent>(command: &A::Command) -> Result<Vec<u8>, WireError> {
-        let encoded = encode_to_vec(command)?;
-        let versions = A::versions().filter(|versions| versions.command.facts().replaced > FIRST_VERSION);
-        let Some(versions) = versions else { return Ok(encoded) };
-        let (part, without_removed) = (versions.command, decode::<A::Command>(&encoded)?);
-        let later = versions.first().max(FIRST_VERSION + 1)..part.facts().replaced;
-        let mut bytes = Vec::new();
-        for floor in std::iter::once(FIRST_VERSION).chain(later).take(MAX_HEADERS) {
-            let hash = |command: &A::Command| {
-                guarded(|| part.write_from(floor, command)).ok().map(|(_, form)| fingerprint(&form))
-            };
-            let Some(former) = hash(command).filter(|former| Some(*former) != hash(&without_removed)) else { break };
-            bytes.extend_from_slice(MAGIC);
-            bytes.extend_from_slice(&floor.to_le_bytes());
-            bytes.extend_from_slice(&former.to_le_bytes());
-        }
-        bytes.extend_from_slice(&encoded);
-        Ok(bytes)
+/// Encodes a command that was parsed from JSON, for `UntypedAgents::command_from`.
+pub fn encode_parsed<A: Agent>(command: &A::Command) -> Result<Vec<u8>, WireError> {
+    let encoded = encode_to_vec(command)?;
+    let versions = A::versions().filter(|versions| versions.command.facts().replaced > FIRST_VERSION);
+    let Some(versions) = versions else { return Ok(encoded) };
+    let (part, without_removed) = (versions.command, decode::<A::Command>(&encoded)?);
+    let later = versions.first().max(FIRST_VERSION + 1)..part.facts().replaced;
+    let mut bytes = Vec::new();
+    for floor in std::iter::once(FIRST_VERSION).chain(later).take(MAX_HEADERS) {
+        let hash =
+            |command: &A::Command| guarded(|| part.write_from(floor, command)).ok().map(|(_, form)| fingerprint(&form));
+        let Some(former) = hash(command).filter(|former| Some(*former) != hash(&without_removed)) else { break };
+        bytes.extend_from_slice(MAGIC);
+        bytes.extend_from_slice(&floor.to_le_bytes());
+        bytes.extend_from_slice(&former.to_le_bytes());
     }
+    bytes.extend_from_slice(&encoded);
+    Ok(bytes)
 }

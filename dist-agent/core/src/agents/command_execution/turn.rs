@@ -8,7 +8,7 @@ use rafted_value::error::NotHappened;
 use tokio::time::Instant;
 
 use super::{CommandExecution, put_back};
-use crate::agents::{Agents, as_not_happened};
+use crate::agents::{UntypedAgents, as_not_happened};
 use crate::caller::Caller;
 use crate::error::AgentError;
 use crate::error::IdempotencyKey;
@@ -32,10 +32,10 @@ pub(super) enum Pacing {
     HadNoTurn,
 }
 
-/// The result of [`Agents::command_in_detail`].
-#[doc(hidden)]
+/// The result of [`UntypedAgents::command_in_detail`].
 #[derive(Debug)]
 pub struct CommandDetails {
+    /// The encoded reply.
     pub reply: Result<Vec<u8>, AgentError>,
     /// Whether the handler has refused the command with this reply. It is always `false` before forms 7.
     pub is_refusal: bool,
@@ -45,19 +45,32 @@ pub struct CommandDetails {
     pub had_no_turn: bool,
 }
 
-impl Agents {
-    /// Like [`Agents::command_from`]. A bulk command yields to all others. With `if_exists`, the command creates no
-    /// agent.
-    #[doc(hidden)]
+impl UntypedAgents<'_> {
+    /// Like [`Agents::command_bytes`](crate::Agents::command_bytes), for any caller. For a client, call
+    /// [`UntypedAgents::check_admission`] first.
+    pub async fn command_from(
+        self,
+        caller: Caller,
+        id: &AgentId,
+        command: Vec<u8>,
+        key: Option<IdempotencyKey>,
+        timeout: Duration,
+    ) -> Result<Vec<u8>, AgentError> {
+        let module = self.agents.inner.registered(id)?;
+        CommandExecution::new(&self.agents.inner, (id, module), command, key, timeout).sent_by(caller).run().await
+    }
+
+    /// Like [`UntypedAgents::command_from`]. A bulk command yields to all others. With `if_exists`, the command
+    /// creates no agent.
     pub async fn command_in_detail(
-        &self,
+        self,
         (caller, id): (Caller, &AgentId),
         (command, key): (Vec<u8>, Option<IdempotencyKey>),
         (is_bulk, if_exists): (bool, bool),
         timeout: Duration,
     ) -> Result<CommandDetails, AgentError> {
-        let agent = (id, self.inner.registered(id)?);
-        let mut execution = CommandExecution::new(&self.inner, agent, command, key, timeout).sent_by(caller);
+        let agent = (id, self.agents.inner.registered(id)?);
+        let mut execution = CommandExecution::new(&self.agents.inner, agent, command, key, timeout).sent_by(caller);
         (execution.pacing, execution.if_exists) = (if is_bulk { Pacing::Bulk } else { Pacing::Ordinary }, if_exists);
         let reply = execution.run().await;
         let CommandExecution { is_refusal, is_repeated, pacing, .. } = execution;

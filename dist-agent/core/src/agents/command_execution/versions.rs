@@ -39,7 +39,7 @@ impl CommandExecution<'_> {
     pub(super) fn convert_for_all_nodes(&mut self, published: &ClusterModules) -> Result<(), AgentError> {
         let (module, version) = (self.id.module(), self.version);
         // Refuse a command for an unknown module here. If the command reached the log, it would stop the replicas.
-        let known = published.known(module).ok_or_else(|| self.agents.unknown_module(self.id))?;
+        let known = published.known(module).ok_or_else(|| self.agents.nodes.unknown_module(self.id.module()))?;
         let tick_interval = published.tick_interval.ok_or_else(|| {
             AgentError::not_happened("no node of the cluster has published its tick interval yet".to_owned())
         })?;

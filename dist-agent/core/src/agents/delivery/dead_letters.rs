@@ -4,19 +4,23 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use raft_kv::{KvError, fingerprint};
+use raft_kv::request::ScanCursor;
+use raft_kv::{Keyspace, KvError, fingerprint};
 use rafted_value::LogTime;
 use tokio::time::Instant;
 
 use crate::agents::command_execution::refused;
+use crate::agents::nodes::Nodes;
 use crate::agents::sent_keys::{SentKey, send_once};
-use crate::agents::{Agents, as_not_happened, unexpected_answer};
+use crate::agents::{AgentPage, Agents, Inner, as_not_happened, incarnation_of, unexpected_answer};
 use crate::error::{AgentError, IdempotencyKey};
 use crate::id::AgentId;
+use crate::quotas::client::Quotas;
+use crate::state_machine::registry::Registry;
 use crate::stored::command::Command;
 use crate::stored::effects::dead_letter::{self, DeadLetter};
 use crate::stored::effects::outbox::{Buried, Outbox};
-use crate::stored::message::{AgentAnswer, AgentQuery, AgentReply, Refusal, Repair};
+use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery, AgentReply, Refusal, Repair};
 
 /// The number of agents that a search for dead letters reads at the same time.
 const READS_AT_ONCE: usize = 128;
@@ -62,12 +66,15 @@ pub struct LettersSent {
     pub left: u64,
 }
 
+/// An agent with some of its dead letters.
+type Letters = (AgentId, Vec<DeadLetter>);
+
 impl Agents {
     /// Lists an agent's dead letters, oldest first. A dead letter is an effect that has failed permanently. It stays until
     /// you send or drop it, even if its agent ends. [`Agent::KEEPS_REFUSED_EFFECTS`](crate::Agent::KEEPS_REFUSED_EFFECTS)
     /// describes the exception.
     pub async fn dead_letters(&self, id: &AgentId, timeout: Duration) -> Result<Vec<DeadEffect>, AgentError> {
-        let dead = self.outbox(id, timeout).await?.map(|outbox| outbox.dead).unwrap_or_default();
+        let dead = Outboxes::new(self).outbox(id, timeout).await?.map(|outbox| outbox.dead).unwrap_or_default();
         let letter = |letter: DeadLetter| DeadEffect { effect: letter.kind.to_string(), reason: letter.reason };
         Ok(dead.into_iter().map(letter).collect())
     }
@@ -86,7 +93,9 @@ impl Agents {
             let letters = dead_letter::count(&outbox.dead);
             outbox.dead.pop().map(|last| DeadLetterSummary { id, letters, last_reason: last.reason })
         };
-        let (agents, next) = self.search_outboxes((quota, module), (after, limit), timeout, summary).await?;
+        let deadline = rafted_value::deadline_in(timeout);
+        let page = self.list(quota, module, after, limit, timeout).await?;
+        let (agents, next) = Outboxes::new(self).search_outboxes(page, deadline, summary).await?;
         Ok(DeadLetterPage { agents, next })
     }
 
@@ -94,20 +103,72 @@ impl Agents {
     /// [`Delivery::id`](crate::Delivery::id) if its sink may have acted on it. After a rejection, it usually gets a new
     /// one. If two callers send the letters at the same time, each letter is still sent once.
     pub async fn send_dead_letters(&self, id: &AgentId, timeout: Duration) -> Result<LettersSent, AgentError> {
-        let (sent, left) = self.remove_dead_letters(id, true, None, timeout).await?;
+        let (sent, left) = Outboxes::new(self).remove_dead_letters(id, true, None, timeout).await?;
         Ok(LettersSent { sent, left })
     }
 
     /// Deletes an agent's dead letters, and returns their number.
     pub async fn drop_dead_letters(&self, id: &AgentId, timeout: Duration) -> Result<u64, AgentError> {
-        Ok(self.remove_dead_letters(id, false, None, timeout).await?.0)
+        Ok(Outboxes::new(self).remove_dead_letters(id, false, None, timeout).await?.0)
+    }
+}
+
+/// Reads and repairs the waiting effects and the dead letters of agents, for operators.
+#[derive(Clone, Copy)]
+pub struct Outboxes<'a> {
+    keyspace: &'a Keyspace<AgentCell>,
+    quotas: &'a Quotas,
+    nodes: &'a Nodes,
+    registry: &'a Registry,
+}
+
+impl<'a> Outboxes<'a> {
+    /// Borrows the needed handles of `agents`.
+    pub fn new(agents: &'a Agents) -> Self {
+        let Inner { keyspace, quotas, nodes, registry, .. } = &*agents.inner;
+        Self { keyspace, quotas, nodes, registry }
+    }
+
+    /// Examines a page of all agents, and returns the letters that the latest restore of each has made. With the id
+    /// of a `restore`, returns only its letters.
+    pub async fn restored_letters(
+        self,
+        from: Option<ScanCursor>,
+        restore: Option<u32>,
+        timeout: Duration,
+    ) -> Result<(Vec<Letters>, Option<ScanCursor>), AgentError> {
+        let scan = self.keyspace.scan(AgentQuery::Effects, from).timeout(timeout).await?;
+        let found = scan.keys.into_iter().filter_map(|(key, answer)| {
+            let AgentAnswer::Effects { outbox: Some(mut outbox), .. } = answer else { return None };
+            outbox.dead.retain(|letter| restore.map_or(letter.is_restored(), |id| letter.is_restored_by(id)));
+            Some((AgentId::from_stored(&key).ok()?, outbox.dead)).filter(|(_, letters)| !letters.is_empty())
+        });
+        Ok((found.collect(), scan.next))
+    }
+
+    /// Sends or drops the oldest letter that equals this one. Returns the number of its effects, or 0 if it is gone.
+    pub async fn remove_letter(
+        self,
+        id: &AgentId,
+        letter: &DeadLetter,
+        sends: bool,
+        timeout: Duration,
+    ) -> Result<u64, AgentError> {
+        let deadline = rafted_value::deadline_in(timeout);
+        let repair = if sends { Repair::Send } else { Repair::Drop };
+        let command = |incarnation| Command::Repair { incarnation, repair, id: Some(letter.id()) };
+        match self.change_outbox(id, command, (None, ""), deadline).await {
+            Ok(AgentReply::DeadLetters { removed, .. }) => Ok(removed),
+            Ok(_) => Err(unexpected_answer()),
+            Err(AgentError::QuotaNotFound { .. }) => Ok(0),
+            Err(error) => Err(error),
+        }
     }
 
     /// Sends an agent's dead letters again if `send` is `true`, and otherwise drops them. Returns the number of removed
     /// letters, and the number of remaining ones.
-    #[doc(hidden)]
     pub async fn remove_dead_letters(
-        &self,
+        self,
         id: &AgentId,
         send: bool,
         key: Option<IdempotencyKey>,
@@ -127,9 +188,8 @@ impl Agents {
 
     /// Sends an operator's command. `command` gets the incarnation of the quota. `request` is a text that differs for
     /// different commands, so that a shard detects a reused idempotency key.
-    #[doc(hidden)]
     pub async fn change_outbox(
-        &self,
+        self,
         id: &AgentId,
         command: impl Fn(u64) -> Command,
         (key, request): (Option<IdempotencyKey>, &str),
@@ -137,23 +197,21 @@ impl Agents {
     ) -> Result<AgentReply, AgentError> {
         loop {
             let left = || deadline.saturating_duration_since(Instant::now());
-            let terms = self.inner.quotas.terms(id.quota(), left()).await.map_err(as_not_happened)?;
-            let sent_key = key.as_ref().map(|key| SentKey::new(key, None, terms.key_scope, &self.inner.nodes));
-            let sent =
-                || self.inner.keyspace.command(id.as_stored(), command(terms.incarnation).into()).timeout(left());
+            let terms = self.quotas.terms(id.quota(), left()).await.map_err(as_not_happened)?;
+            let sent_key = key.as_ref().map(|key| SentKey::new(key, None, terms.key_scope, self.nodes));
+            let sent = || self.keyspace.command(id.as_stored(), command(terms.incarnation).into()).timeout(left());
             match send_once(sent_key, fingerprint(request.as_bytes()), sent).await.map(|ran| ran.reply) {
-                Ok(AgentReply::Refused(Refusal::OldIncarnation)) => self.inner.quotas.forget(id.quota()),
+                Ok(AgentReply::Refused(Refusal::OldIncarnation)) => self.quotas.forget(id.quota()),
                 Ok(reply) => return Ok(reply),
-                Err(error) => return Err(refused(error, key.as_ref(), (&self.inner, id), left()).await),
+                Err(error) => return Err(refused(error, key.as_ref(), (self.keyspace, id), left()).await),
             }
         }
     }
 
     /// Reads an agent's waiting effects and dead letters linearizably.
-    #[doc(hidden)]
-    pub async fn outbox(&self, id: &AgentId, timeout: Duration) -> Result<Option<Outbox>, AgentError> {
-        let (_, left) = self.incarnation(id.quota(), timeout).await?;
-        match self.inner.keyspace.query(id.as_stored(), AgentQuery::Effects).timeout(left).await {
+    pub async fn outbox(self, id: &AgentId, timeout: Duration) -> Result<Option<Outbox>, AgentError> {
+        let (_, left) = incarnation_of(self.quotas, id.quota(), timeout).await?;
+        match self.keyspace.query(id.as_stored(), AgentQuery::Effects).timeout(left).await {
             Ok(AgentAnswer::Effects { outbox, .. }) => Ok(outbox.map(|outbox| *outbox)),
             Ok(_) | Err(KvError::KeyNotFound { .. }) => Ok(None),
             Err(error) => Err(error.into()),
@@ -162,25 +220,20 @@ impl Agents {
 
     /// Returns the targets to which an agent's effects are being retried, each with the reason. The list is empty if
     /// the leader does not answer.
-    #[doc(hidden)]
-    pub async fn effect_failures(&self, id: &AgentId, timeout: Duration) -> Vec<(String, String)> {
-        match self.inner.keyspace.query(id.as_stored(), AgentQuery::EffectFailures).timeout(timeout).await {
+    pub async fn effect_failures(self, id: &AgentId, timeout: Duration) -> Vec<(String, String)> {
+        match self.keyspace.query(id.as_stored(), AgentQuery::EffectFailures).timeout(timeout).await {
             Ok(AgentAnswer::EffectFailures(failures)) => failures,
             _ => Vec::new(),
         }
     }
 
     /// Calls `summary` for each agent with an outbox in one page of [`Agents::list`]. Also returns the next cursor.
-    #[doc(hidden)]
     pub async fn search_outboxes<T>(
-        &self,
-        (quota, module): (&str, Option<&str>),
-        (after, limit): (Option<&str>, u32),
-        timeout: Duration,
+        self,
+        page: AgentPage,
+        deadline: Instant,
         summary: fn(AgentId, Outbox) -> Option<T>,
     ) -> Result<(Vec<T>, Option<String>), AgentError> {
-        let deadline = rafted_value::deadline_in(timeout);
-        let page = self.list(quota, module, after, limit, timeout).await?;
         let read = |id: AgentId| async move {
             let outbox = self.outbox(&id, deadline.saturating_duration_since(Instant::now())).await?;
             Ok::<_, AgentError>(outbox.and_then(|outbox| summary(id, outbox)))
@@ -190,11 +243,10 @@ impl Agents {
     }
 
     /// Adds an agent's new dead letters to this node's metrics and health.
-    #[doc(hidden)]
-    pub fn count_letters(&self, id: &AgentId, buried: &Buried) {
+    pub fn count_letters(self, id: &AgentId, buried: &Buried) {
         if buried.letters > 0 {
             metrics::counter!("dist_agent_dead_letters_total").increment(buried.letters - buried.routine);
-            let (registry, agent) = (&self.inner.registry, id.as_stored());
+            let (registry, agent) = (self.registry, id.as_stored());
             let now = registry.local.query_time(LogTime::default());
             registry.local.effect_health.count_refusals(agent, buried.routine, buried.dropped, now);
         }

@@ -35,18 +35,6 @@ impl Agents {
         NotDelivered::Later(reason)
     }
 
-    /// The time limit for one call of this sink, if the node's settings have one.
-    #[doc(hidden)]
-    pub fn sink_patience(&self, sink: &str) -> Option<Duration> {
-        self.inner.registry.local.config.get()?.sink_patience(sink)
-    }
-
-    /// The time limit for one call of a registered sink, from the settings or from the sink itself.
-    #[doc(hidden)]
-    pub fn sink_timeout(&self, sink: &str) -> Option<Duration> {
-        self.sink_patience(sink).or_else(|| Some(self.inner.registry.sink_of(sink)?.patience))
-    }
-
     /// Returns the reason for the sink's pause, or `None` if the sink is not paused.
     fn pause_reason(&self, sink: &str) -> Option<String> {
         self.inner.sink_pauses.lock().get(sink, Instant::now().into_std()).map(|pause| pause.reason.to_string())
@@ -54,6 +42,16 @@ impl Agents {
 }
 
 impl Registry {
+    /// The time limit for one call of this sink, if the node's settings have one.
+    pub fn sink_patience(&self, sink: &str) -> Option<Duration> {
+        self.local.config.get()?.sink_patience(sink)
+    }
+
+    /// The time limit for one call of a registered sink, from the settings or from the sink itself.
+    pub fn sink_timeout(&self, sink: &str) -> Option<Duration> {
+        self.sink_patience(sink).or_else(|| Some(self.sink_of(sink)?.patience))
+    }
+
     /// Adds a sink that is an async function; see [`AgentsBuilder::sink_fn`](crate::AgentsBuilder::sink_fn).
     pub fn sink_fn<F: Future<Output = Result<SinkAnswer, NotDelivered>> + Send + 'static>(
         &mut self,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::agents::Agents;
+use crate::agents::LocalAgents;
 
 /// How often a node transfers its leaderships while it waits for calls. It may get some of them back.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,12 +46,11 @@ impl SinkGate {
     }
 }
 
-impl Agents {
+impl LocalAgents<'_> {
     /// Begins no further calls of sinks, and waits until the results of the running ones are stored. `passed` is the
     /// time since the stop has begun, which counts towards the timeout. Only the first call waits.
-    #[doc(hidden)]
-    pub async fn finish_sink_calls(&self, passed: Duration) {
-        let SinkGate { is_closed, unclaimed, stop_timeout } = &self.inner.sink_gate;
+    pub async fn finish_sink_calls(self, passed: Duration) {
+        let SinkGate { is_closed, unclaimed, stop_timeout } = &self.agents.inner.sink_gate;
         if is_closed.send_replace(true) || is_closed.receiver_count() == 0 {
             return;
         }
@@ -60,7 +59,7 @@ impl Agents {
         let finished = async {
             while tokio::time::timeout(TRANSFER_INTERVAL, is_closed.closed()).await.is_err() {
                 // Only leaders begin calls. Without the transfer, all new calls would wait for the slowest running one.
-                if let Some(fleet) = self.fleet().filter(|_| unclaimed.is_closed()) {
+                if let Some(fleet) = self.agents.fleet().filter(|_| unclaimed.is_closed()) {
                     fleet.transfer_leaderships().await;
                 }
             }

@@ -30,10 +30,10 @@ use tokio::time::Instant;
 use crate::agent::effects::{Delivery, EncodedCommand, NotDelivered, SINK_TRAIT_PATIENCE, SinkCall};
 use crate::agent::failure::Failure;
 use crate::agent::module::{Module, panic_message};
-use crate::agents::Agents;
 use crate::agents::command_execution::{CommandExecution, EffectEnd};
 use crate::agents::delivery::schedule::{LaneId, TurnEnd};
 use crate::agents::delivery::sink_gate::SinkPermit;
+use crate::agents::{Agents, Outboxes};
 use crate::config::AgentsConfig;
 use crate::error::AgentError;
 use crate::id::AgentId;
@@ -154,7 +154,7 @@ impl<'a> Sender<'a> {
         agent: &Arc<str>,
     ) -> Result<(Self, Vec<PendingEffect>), TurnEnd> {
         // The effects stay in the outbox, where each search finds them again.
-        if agents.may_be_drill().await {
+        if agents.inner.quotas.may_be_drill().await {
             return Err(TurnEnd::Finished);
         }
         let (to_read, key) = (shard.clone(), agent.clone());
@@ -498,7 +498,7 @@ impl<'a> Sender<'a> {
                 return turns.iter_mut().for_each(|turn| turn.report.end = TurnEnd::Failed(error.to_string()));
             }
         };
-        self.agents.count_letters(&self.id, &buried);
+        Outboxes::new(&self.agents).count_letters(&self.id, &buried);
         for Unsettled { report, dead, owner_suffix, .. } in turns {
             let Some((serial, reason)) = dead.take() else { continue };
             let (agent, target) = (self.id.as_stored(), &*report.lane.target);

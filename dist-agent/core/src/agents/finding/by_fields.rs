@@ -9,7 +9,7 @@ use crate::agent::indexes::Index;
 use crate::agent::methods::Methods;
 use crate::agent::module::module_of;
 use crate::agents::query_all::unreadable;
-use crate::agents::unexpected_answer;
+use crate::agents::{Searches, unexpected_answer};
 use crate::error::AgentError;
 use crate::selecting::groups::Group;
 use crate::selecting::time::zone_named;
@@ -86,7 +86,7 @@ impl<A: Methods, V, M> Search<A, V, M> {
         by: impl IntoIterator<Item = &'a str>,
     ) -> impl Future<Output = Result<Vec<Group>, AgentError>> + Send {
         let Self { destination, selection, .. } = self.grouped(by);
-        async move { destination.find_groups(&selection).await }
+        async move { Searches::new(&destination).find_groups(&selection).await }
     }
 }
 

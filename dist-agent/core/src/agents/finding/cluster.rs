@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::selected::{Examined, Round, Run, Shards};
 use super::selection::{EncodedPage, EncodedQuery, Selection};
 use crate::agents::query_all::read;
-use crate::agents::{Agents, left, unexpected_answer};
+use crate::agents::{Searches, left, unexpected_answer};
 use crate::error::AgentError;
 use crate::id::AgentId;
 use crate::selecting::Source;
@@ -30,35 +30,31 @@ const AT_HASH: u8 = 0;
 const AFTER_KEY: u8 = 1;
 
 struct Cluster<'a> {
-    agents: &'a Agents,
+    searches: Searches<'a>,
     selection: &'a Selection,
     incarnation: u64,
     page_end: Instant,
     deadline: Instant,
 }
 
-impl Agents {
+impl<'a> Searches<'a> {
     pub(super) async fn selected_page(
-        &self,
+        self,
         selection: &Selection,
         query: Option<EncodedQuery<'_>>,
     ) -> Result<EncodedPage, AgentError> {
         let cluster = self.searched_cluster(selection).await?;
-        let caller = query.map(|(module, query)| self.checked_caller(module, query, &selection.caller)).transpose()?;
+        let caller = query.map(|(module, query)| module.check_query(query, &selection.caller)).transpose()?;
         Run::new(&cluster, selection, cluster.incarnation)?.page(query.zip(caller)).await
     }
 
-    pub(super) async fn selected_count(&self, selection: &Selection) -> Result<(u64, Option<String>), AgentError> {
+    pub(super) async fn selected_count(self, selection: &Selection) -> Result<(u64, Option<String>), AgentError> {
         let cluster = self.searched_cluster(selection).await?;
         Run::new(&cluster, selection, cluster.incarnation)?.count().await
     }
 
     /// Groups all agents of a search.
-    #[doc(hidden)]
-    pub fn find_groups<'a>(
-        &'a self,
-        selection: &'a Selection,
-    ) -> impl Future<Output = Result<Vec<Group>, AgentError>> + Send {
+    pub fn find_groups(self, selection: &'a Selection) -> impl Future<Output = Result<Vec<Group>, AgentError>> + Send {
         async move {
             let cluster = self.searched_cluster(selection).await?;
             Run::new(&cluster, selection, cluster.incarnation)?.groups().await
@@ -66,19 +62,19 @@ impl Agents {
         .boxed()
     }
 
-    async fn searched_cluster<'a>(&'a self, selection: &'a Selection) -> Result<Cluster<'a>, AgentError> {
+    async fn searched_cluster(self, selection: &'a Selection) -> Result<Cluster<'a>, AgentError> {
         let (deadline, page_end) = (deadline_in(selection.timeout), deadline_in(PAGE_TIME.min(selection.timeout / 4)));
         let incarnation = self.searched_incarnation(selection, deadline).await?;
-        Ok(Cluster { agents: self, selection, incarnation, page_end, deadline })
+        Ok(Cluster { searches: self, selection, incarnation, page_end, deadline })
     }
 }
 
 impl Cluster<'_> {
     async fn in_index(&self, after: Option<&[u8]>, count: u32, query: AgentQuery) -> Result<Round, AgentError> {
-        let Self { agents, selection, incarnation, deadline, .. } = *self;
+        let Self { searches, selection, incarnation, deadline, .. } = *self;
         let search = raft_kv::Search { after: after.map(<[u8]>::to_vec), ..selection.range(incarnation)? };
-        let attempt = || agents.search_index(search.clone(), count, Some(query.clone()));
-        let Hits { hits, next } = agents.when_complete(selection, incarnation, deadline, attempt).await?;
+        let attempt = || searches.search_index(search.clone(), count, Some(query.clone()));
+        let Hits { hits, next } = searches.when_complete(selection, incarnation, deadline, attempt).await?;
         let examined = |hit: raft_kv::Hit| {
             let value = hit.term().get(size_of::<u64>()..).ok_or_else(unexpected_answer)?.to_vec();
             let (id, position) = (AgentId::from_stored(hit.key())?, hit.position().to_vec());
@@ -97,7 +93,7 @@ impl Cluster<'_> {
             Some((_, key)) => str::from_utf8(key).ok().map(|key| PrefixCursor::AfterKey(format!("{prefix}{key}"))),
         };
         let from = from.ok_or_else(|| self.selection.wrong_cursor())?;
-        let scan = self.agents.inner.keyspace.scan_prefix(&prefix, query, from, count);
+        let scan = self.searches.keyspace.scan_prefix(&prefix, query, from, count);
         let (keys, next) = scan.timeout(left(self.deadline)).await?;
         let after_key = |key: &str| [&[AFTER_KEY], key.strip_prefix(&prefix).unwrap_or(key).as_bytes()].concat();
         let examined = |(key, answer): (String, _)| {
@@ -121,7 +117,7 @@ impl Shards for Cluster<'_> {
     }
 
     async fn ask(&self, ids: Vec<AgentId>, query: AgentQuery) -> Result<Vec<AgentAnswer>, AgentError> {
-        let (keyspace, deadline) = (self.agents.inner.keyspace.clone(), self.deadline);
+        let (keyspace, deadline) = (self.searches.keyspace.clone(), self.deadline);
         let ask = move |id: AgentId| {
             let request = keyspace.query(id.as_stored(), query.clone());
             async move {
@@ -154,7 +150,7 @@ impl Shards for Cluster<'_> {
     }
 
     fn reserve(&self) -> Reservation {
-        self.agents.search_memory()
+        self.searches.search_memory()
     }
 
     fn is_page_due(&self) -> bool {

@@ -16,7 +16,7 @@ use crate::agent::methods::{Answers, Methods, TakesQueries};
 use crate::agent::module::{Module, module_of};
 use crate::agents::query_all::unreadable;
 use crate::agents::replies::result_of;
-use crate::agents::{Agents, invalid, unexpected_answer};
+use crate::agents::{Agents, Searches, invalid, unexpected_answer};
 use crate::caller::Caller;
 use crate::error::AgentError;
 
@@ -199,7 +199,7 @@ impl<A, V, M> Search<A, V, M> {
     pub async fn count(mut self) -> Result<u64, AgentError> {
         let mut total = 0;
         loop {
-            let (count, next) = self.destination.count_page(&self.selection).await?;
+            let (count, next) = Searches::new(&self.destination).count_page(&self.selection).await?;
             total += count;
             if next.is_none() {
                 return Ok(total);
@@ -238,7 +238,7 @@ impl<V: IndexValue, T> SearchPages<V, T> {
         if self.has_ended {
             return Ok(None);
         }
-        let page = self.destination.find_page(&self.selection, self.query()).await?;
+        let page = Searches::new(&self.destination).find_page(&self.selection, self.query()).await?;
         self.advance(page).map(Some)
     }
 }

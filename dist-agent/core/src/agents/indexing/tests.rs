@@ -14,7 +14,7 @@ use crate::agent::indexes::IndexValues;
 use crate::agents::finding::Selection;
 use crate::state_machine::registry::Registry;
 use crate::stored::message::{AGENTS_KEYSPACE, AgentCell};
-use crate::{Agent, AgentsConfig, Outcome};
+use crate::{Agent, Agents, AgentsConfig, Outcome};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -47,7 +47,7 @@ impl Agent for Number {
 async fn until_indexed(agents: &Agents, counts: [u64; 2]) -> Vec<IndexProgress> {
     let waiting = async {
         loop {
-            let progress = agents.index_progress(TIMEOUT).await.unwrap();
+            let progress = Searches::new(agents).index_progress(TIMEOUT).await.unwrap();
             if progress[0].is_ready() && progress.iter().map(|index| index.indexed).eq(counts) {
                 return progress;
             }
@@ -61,7 +61,7 @@ async fn until_indexed(agents: &Agents, counts: [u64; 2]) -> Vec<IndexProgress> 
 async fn check(agents: &Agents) -> Vec<String> {
     let (mut wrong, mut cursor) = (Vec::new(), None::<String>);
     loop {
-        let page = agents.check_indexes("default", "number", cursor.as_deref(), TIMEOUT).await.unwrap();
+        let page = Searches::new(agents).check_indexes("default", "number", cursor.as_deref(), TIMEOUT).await.unwrap();
         wrong.extend(page.wrong.into_iter().map(|failure| failure.index));
         cursor = page.next;
         if cursor.is_none() {
@@ -101,7 +101,7 @@ async fn entries_follow_the_code_and_a_panic_for_a_few_agents_stops_no_search() 
     };
     let shifted = async || {
         let selection = Selection::new("default", "number", Number::declared_indexes().remove(1));
-        let rows = agents.find_page(&selection, None).await.map_err(|error| error.code())?.rows;
+        let rows = Searches::new(&agents).find_page(&selection, None).await.map_err(|error| error.code())?.rows;
         Ok::<_, dist_agent_api::Code>(Vec::from_iter(rows.iter().map(|row| row.value[0])))
     };
     let mark = || registry.current_indexes("number").mark;
@@ -129,7 +129,7 @@ async fn entries_follow_the_code_and_a_panic_for_a_few_agents_stops_no_search() 
     // In a new index, failed agents have no old values.
     for (offset, expected) in [(10, Ok(Vec::from_iter(0..10))), (11, Err(dist_agent_api::Code::IndexBuilding))] {
         while !shard.index_group("number", false).await.unwrap() {}
-        assert!(!agents.index_progress(TIMEOUT).await.unwrap()[0].is_ready());
+        assert!(!Searches::new(&agents).index_progress(TIMEOUT).await.unwrap()[0].is_ready());
         let report = run(offset).await;
         assert_eq!((report.failed, report.blocking), (offset.into(), u64::from(offset) - 10));
         assert_eq!(shifted().await, expected);

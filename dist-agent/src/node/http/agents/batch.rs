@@ -21,7 +21,7 @@ use dist_agent_api::bodies::{
     CommandItem, CommandResult, Commands, ErrorBody, MAX_BATCH_COMMANDS, RawJson, Reply, Results,
 };
 use dist_agent_auth::Action;
-use dist_agent_core::agents::{Agents, Cost};
+use dist_agent_core::agents::{Agents, Cost, UntypedAgents};
 use dist_agent_core::caller::Caller;
 use dist_agent_core::error::IdempotencyKey;
 use dist_agent_core::id::{AgentId, check_name};
@@ -88,7 +88,7 @@ pub(in crate::node::http) async fn commands(
     check_name("quota", &quota)?;
     refuse_idempotency_headers(&headers)?;
     let body = options.json(body).await?;
-    serving.agents.check_load(&quota, options.timeout())?;
+    UntypedAgents::new(&serving.agents).check_load(&quota, options.timeout())?;
     let Commands { commands, ordered } = objects::from_slice(&body)
         .map_err(|error| ApiError::invalid(format!("the body is not an object with the list \"commands\": {error}")))?;
     if commands.len() > MAX_BATCH_COMMANDS {
@@ -129,7 +129,7 @@ impl Batch<'_> {
         let mut by_shard: BTreeMap<_, Vec<_>> = BTreeMap::new();
         let mut hints = Vec::new();
         for (id, commands) in by_agent.into_iter().chain(independent) {
-            let of_shard = by_shard.entry(self.agents.shard_of(&id)).or_default();
+            let of_shard = by_shard.entry(UntypedAgents::new(self.agents).shard_of(&id)).or_default();
             if of_shard.is_empty() {
                 hints.push(LeaderHint::of_agent(kv, &id, &self.options));
             }
@@ -194,10 +194,12 @@ impl Batch<'_> {
         let command = codec.command(json, options.integers).map_err(|error| {
             ApiError::invalid(format!("\"command\" is not a command of the module {:?}: {error}", id.module()))
         })?;
-        agents.check_admission(id, options.rate_limit, Cost::Command, options.timeout()).await?;
+        UntypedAgents::new(agents).check_admission(id, options.rate_limit, Cost::Command, options.timeout()).await?;
         let bytes = command.len();
         let how = (self.is_ordered, if_exists);
-        let details = agents.command_in_detail((caller.clone(), id), (command, key), how, options.timeout()).await?;
+        let details = UntypedAgents::new(agents)
+            .command_in_detail((caller.clone(), id), (command, key), how, options.timeout())
+            .await?;
         if details.had_no_turn {
             self.is_too_late.store(true, Ordering::Relaxed);
             return Err(not_run(NO_TURN));

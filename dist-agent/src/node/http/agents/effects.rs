@@ -7,6 +7,7 @@ use axum::extract::State;
 use base64::Engine as _;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{AgentRow, DeadLetters, Dropped, EffectRow, Effects, GivenUp, Sent};
+use dist_agent_core::agents::Outboxes;
 use dist_agent_core::caller::Caller;
 use dist_agent_core::error::AgentError;
 use dist_agent_core::id::AgentId;
@@ -51,8 +52,10 @@ pub(in crate::node::http) async fn list(
 ) -> Result<Answer<Effects>, ApiError> {
     let (serving, id) = (shared.serving()?, id?);
     let agents = &serving.agents;
-    let (outbox, failures) =
-        tokio::join!(agents.outbox(&id, options.timeout()), agents.effect_failures(&id, options.timeout()));
+    let (outbox, failures) = tokio::join!(
+        Outboxes::new(agents).outbox(&id, options.timeout()),
+        Outboxes::new(agents).effect_failures(&id, options.timeout())
+    );
     let Some(outbox) = outbox? else { return Answer::json(&Effects::default()) };
     let mut reasons = BTreeMap::from_iter(failures);
     let waiting = |PendingEffect { serial, kind, .. }: &PendingEffect| {
@@ -80,7 +83,7 @@ pub(in crate::node::http) async fn list_letters(
     options: Options,
 ) -> Result<Answer<DeadLetters>, ApiError> {
     let id = id?;
-    let outbox = shared.serving()?.agents.outbox(&id, options.timeout()).await?;
+    let outbox = Outboxes::new(&shared.serving()?.agents).outbox(&id, options.timeout()).await?;
     let dead_letters = outbox.map(|outbox| letters((&shared, &id), &caller, &outbox)).unwrap_or_default();
     Answer::json(&DeadLetters { dead_letters })
 }
@@ -163,11 +166,14 @@ async fn repair(
     }
     let (agents, deadline) = (&serving.agents, rafted_value::deadline_in(options.timeout()));
     let command = |incarnation| Command::Repair { incarnation, repair, id: Some(id.clone()) };
-    match agents.change_outbox(&agent, command, (options.idempotency, &format!("{done} {id}")), deadline).await? {
+    match Outboxes::new(agents)
+        .change_outbox(&agent, command, (options.idempotency, &format!("{done} {id}")), deadline)
+        .await?
+    {
         AgentReply::Buried { buried, .. } if buried.letters == 0 => {
             return Err(ApiError::new(Code::WrongState, NO_ROOM));
         }
-        AgentReply::Buried { buried, .. } => agents.count_letters(&agent, &buried),
+        AgentReply::Buried { buried, .. } => Outboxes::new(agents).count_letters(&agent, &buried),
         AgentReply::DeadLetters { removed: removed @ 1.., .. } => return Ok(removed),
         _ => {
             let kind = if repair == Repair::GiveUpAndKeepId { "effect that is being sent" } else { "dead letter" };
@@ -208,5 +214,5 @@ async fn remove(
 ) -> Result<(u64, u64), ApiError> {
     let (serving, id, timeout) = (shared.serving()?, id?, options.timeout());
     super::codec(shared, id.module())?;
-    Ok(serving.agents.remove_dead_letters(&id, send, options.idempotency, timeout).await?)
+    Ok(Outboxes::new(&serving.agents).remove_dead_letters(&id, send, options.idempotency, timeout).await?)
 }

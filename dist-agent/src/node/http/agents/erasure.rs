@@ -6,6 +6,7 @@ use axum::http::StatusCode;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{FailedPurge, ForceQuery, Purge, Purged};
 use dist_agent_api::time::rfc3339;
+use dist_agent_core::agents::Histories;
 use dist_agent_core::node_support::http_error::ApiError;
 use raft_fleet::PurgeReport;
 
@@ -36,7 +37,7 @@ pub(in crate::node::http) async fn forget(
 ) -> Result<StatusCode, ApiError> {
     let (serving, id) = (shared.serving()?, id?);
     check_deletable(&shared, &serving, &id, options.timeout()).await?;
-    serving.agents.forget_for(caller, &id, options.timeout()).await?;
+    Histories::new(&serving.agents).forget_for(caller, &id, options.timeout()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

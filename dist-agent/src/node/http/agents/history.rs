@@ -16,6 +16,7 @@ use dist_agent_api::bodies::{
     RewindResult,
 };
 use dist_agent_api::time::{duration_text, rfc3339};
+use dist_agent_core::agents::Histories;
 use dist_agent_core::agents::history::{ALL_MODULES, Change, MAX_PAGE, Plan, Setting};
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::duration::{OFF, history_duration};
@@ -57,7 +58,7 @@ pub(in crate::node::http) async fn usage(
     ApiQuery(asked): ApiQuery<HistoryUsageQuery>,
     options: Options,
 ) -> Result<Answer<HistoryUsage>, ApiError> {
-    let mut usage = shared.serving()?.agents.history_usage(options.timeout()).await?;
+    let mut usage = Histories::new(&shared.serving()?.agents).history_usage(options.timeout()).await?;
     usage.retain(|((quota, _), _)| asked.quota.as_ref().is_none_or(|asked| asked == quota));
     let bytes = usage.iter().map(|(_, bytes)| bytes).sum();
     let rows = usage.into_iter().map(|((quota, module), bytes)| HistorySize { quota, module, bytes });
@@ -123,7 +124,8 @@ pub(in crate::node::http) async fn changed(
     codec(&shared, &module)?;
     let cursor =
         asked.cursor.map(|cursor| URL_SAFE_NO_PAD.decode(cursor)).transpose().map_err(|_| ApiError::wrong_cursor())?;
-    let (ids, next) = serving.agents.changed_since(&quota, &module, since, cursor, limit, options.timeout()).await?;
+    let (ids, next) =
+        Histories::new(&serving.agents).changed_since(&quota, &module, since, cursor, limit, options.timeout()).await?;
     let keys = ids.iter().map(|id| id.key().to_owned()).collect();
     Answer::json(&ChangedAgents { keys, next: next.map(|next| URL_SAFE_NO_PAD.encode(next)), since: rfc3339(since) })
 }
@@ -136,11 +138,11 @@ pub(in crate::node::http) async fn plan(
 ) -> Result<Answer<RewindPlan>, ApiError> {
     let (serving, id, to) = (shared.serving()?, id?, time(&asked.to)?);
     check_filter(&shared, id.module(), &asked)?;
-    let mut plan = serving.agents.plan_rewind(&id, to, options.timeout()).await?;
+    let mut plan = Histories::new(&serving.agents).plan_rewind(&id, to, options.timeout()).await?;
     if !is_selected(&shared, &id, &plan, (to, &asked), &options).await? {
         plan = Plan { then: plan.now.clone(), now: plan.now, ..Plan::default() };
     }
-    let refires = serving.agents.refires(id.module(), &plan);
+    let refires = Histories::new(&serving.agents).refires(id.module(), &plan);
     let timer_note = if refires { refiring_note(&plan) } else { fired_note(&shared, &id, to, &options).await? };
     let refire_timers = Some(refires);
     let convert = move || {
@@ -257,13 +259,14 @@ pub(in crate::node::http) async fn rewind(
     if given.to_ascii_lowercase().contains("ago") {
         return Err(ApiError::invalid(format!("the time {given:?} has moved since the plan: send the plan's `to`")));
     }
-    let outcome = match serving.agents.rewind(&id, to, newest, despite_effects, options.timeout()).await? {
-        Rewound::Done => RewindOutcome::Done,
-        Rewound::Running => RewindOutcome::Running,
-        Rewound::Unchanged => RewindOutcome::Unchanged,
-        Rewound::Changed => RewindOutcome::Changed,
-        Rewound::HasEffects => RewindOutcome::HasEffects,
-    };
+    let outcome =
+        match Histories::new(&serving.agents).rewind(&id, to, newest, despite_effects, options.timeout()).await? {
+            Rewound::Done => RewindOutcome::Done,
+            Rewound::Running => RewindOutcome::Running,
+            Rewound::Unchanged => RewindOutcome::Unchanged,
+            Rewound::Changed => RewindOutcome::Changed,
+            Rewound::HasEffects => RewindOutcome::HasEffects,
+        };
     let mut undo_to = None;
     if outcome == RewindOutcome::Done {
         // The rewind has happened, so a failure of this read must not fail the request.

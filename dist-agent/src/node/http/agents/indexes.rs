@@ -6,6 +6,7 @@ use dist_agent_api::Code;
 use dist_agent_api::bodies::{
     CheckedIndexes, Counted, CursorQuery, FoundAgents, IndexList, IndexState, PageQuery, WrongEntries,
 };
+use dist_agent_core::agents::Searches;
 use dist_agent_core::agents::finding::FoundRow;
 use dist_agent_core::agents::indexing::{IndexFailure, IndexProgress};
 use dist_agent_core::error::AgentError;
@@ -46,9 +47,9 @@ pub(in crate::node::http) async fn find(
     let registered =
         registered.ok_or_else(|| ApiError::new(Code::UnknownModule, format!("the module {module:?} is not known")))?;
     let query = Some(registered).zip(query.as_deref());
-    let found = agents.find_page(&selection, query).await?;
+    let found = Searches::new(agents).find_page(&selection, query).await?;
     let bytes: usize = found.rows.iter().map(row_bytes).sum();
-    let mut memory = agents.search_memory();
+    let mut memory = Searches::new(agents).search_memory();
     memory.hold_page(bytes);
     let convert = move || {
         let mut json = Vec::with_capacity(bytes);
@@ -74,10 +75,10 @@ pub(in crate::node::http) async fn count(
     let (mut selection, has_groups) = searched.count(read(&options.json(body).await?, from_json)?)?;
     (selection.cursor, selection.timeout) = (page.cursor, options.timeout());
     if has_groups {
-        let counted = grouped(&agents.find_groups(&selection).await?)?;
-        return Answer::held_json(&counted, agents.search_memory());
+        let counted = grouped(&Searches::new(agents).find_groups(&selection).await?)?;
+        return Answer::held_json(&counted, Searches::new(agents).search_memory());
     }
-    let (count, next) = agents.count_page(&selection).await?;
+    let (count, next) = Searches::new(agents).count_page(&selection).await?;
     Answer::json(&Counted { count, next, groups: None })
 }
 
@@ -85,7 +86,7 @@ pub(in crate::node::http) async fn list(
     State(shared): State<Shared>,
     options: Options,
 ) -> Result<Answer<IndexList>, ApiError> {
-    let all = shared.serving()?.agents.index_progress(options.timeout()).await?;
+    let all = Searches::new(&shared.serving()?.agents).index_progress(options.timeout()).await?;
     let row = |progress: IndexProgress| IndexState {
         ready: progress.is_ready(),
         module: progress.module,
@@ -116,7 +117,7 @@ pub(in crate::node::http) async fn check(
         return Err(ApiError::new(Code::NotFound, message));
     }
     let after = Page::new(page.cursor, None).after()?;
-    let found = agents.check_indexes(&quota, &module, after.as_deref(), options.timeout()).await?;
+    let found = Searches::new(agents).check_indexes(&quota, &module, after.as_deref(), options.timeout()).await?;
     let row =
         |IndexFailure { agent, index, reason, .. }| WrongEntries { agent, index, reason: reason_for(&caller, &reason) };
     let wrong = found.wrong.into_iter().map(row).collect();

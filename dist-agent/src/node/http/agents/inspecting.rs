@@ -7,6 +7,7 @@ use dist_agent_api::Code;
 use dist_agent_api::bodies::{CollectionSize, ExactJson, Row, RowPage, RowPageQuery, StoredAgent, StoredAgentQuery};
 use dist_agent_api::time::rfc3339;
 use dist_agent_core::agent::methods::description::Collection;
+use dist_agent_core::agents::Inspector;
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::message::{AGENTS_KEYSPACE, RowsQuery};
@@ -32,7 +33,7 @@ pub(in crate::node::http) async fn inspect(
     let serving = shared.serving()?;
     let id = id?;
     let collections = collections(&shared, &id)?;
-    let found = serving.agents.stored(&id, options.timeout()).await?;
+    let found = Inspector::new(&serving.agents).stored(&id, options.timeout()).await?;
     let group = serving.kv.shard_of(AGENTS_KEYSPACE, &id.stored());
     let groups = serving.fleet().groups();
     let found_in = groups.iter().find(|info| group.as_deref() == Some(info.name.as_str()));
@@ -106,7 +107,7 @@ pub(in crate::node::http) async fn rows(
         asked.cursor.map(|cursor| URL_SAFE_NO_PAD.decode(cursor)).transpose().map_err(|_| ApiError::wrong_cursor())?;
     let (limit, is_reverse) = (Page::new(None, asked.limit).limit()?, asked.reverse);
     let query = RowsQuery { collection: collection.stored_name.to_owned(), after, limit, is_reverse };
-    let (found, more) = serving.agents.stored_rows(&id, query, options.timeout()).await?;
+    let (found, more) = Inspector::new(&serving.agents).stored_rows(&id, query, options.timeout()).await?;
     let next = found.last().filter(|_| more).map(|(key, _)| URL_SAFE_NO_PAD.encode(key));
     let raw = |value: ExactJson| serde_json::value::to_raw_value(&value).unwrap_or_default();
     let row = |(key, value)| Row { key: raw(key), value: raw(value) };

@@ -11,6 +11,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use dist_agent_api::bodies::ListenQuery;
 use dist_agent_auth::Action;
+use dist_agent_core::agents::UntypedAgents;
 use dist_agent_core::agents::listening::EncodedListener;
 use dist_agent_core::agents::listening::feed_copy::CopiedMessage;
 use dist_agent_core::node_support::http_error::ApiError;
@@ -65,7 +66,7 @@ pub(in crate::node::http) async fn listen(
     let after = after.map(|after| after.parse::<Position>()).transpose();
     let after = after.map_err(|error| ApiError::invalid(error.to_string()))?;
     let permit = shared.monitor.streams.enter(StreamKind::Listener)?;
-    let listener = serving.agents.listen_encoded(&id, after, options.timeout()).await?;
+    let listener = UntypedAgents::new(&serving.agents).listen_encoded(&id, after, options.timeout()).await?;
     let ready =
         format!("retry: {}\nevent: ready\nid: {}\ndata: {{}}\n\n", RECONNECT_AFTER.as_millis(), listener.position());
     let messages = MessageStream { listener, show, serving: shared.serving.clone(), _permit: permit };

@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::extract::State;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{Answers, KeyAnswer};
-use dist_agent_core::agents::{AnswerPage, AnswerRow, PageRequest};
+use dist_agent_core::agents::{AnswerPage, AnswerRow, PageRequest, Searches};
 use dist_agent_core::caller::Caller;
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::http_error::ApiError;
@@ -46,7 +46,7 @@ pub(in crate::node::http) async fn query_all(
         timeout,
     };
     let found = agents.answer_page(registered, request).await?;
-    let mut memory = agents.search_memory();
+    let mut memory = Searches::new(agents).search_memory();
     memory.hold_page(found.rows.iter().flat_map(|row| &row.answer).map(Vec::len).sum());
     run_blocking(move || Answer::held_json(&page_as_json(&*codec, &caller, found), memory)).await
 }

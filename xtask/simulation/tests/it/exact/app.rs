@@ -13,6 +13,7 @@ use std::time::Duration;
 use dist_agent::IdempotencyKey;
 use dist_agent::agent::indexes::Index;
 use dist_agent::agent::module::Module as _;
+use dist_agent::agents::Searches;
 use dist_agent::agents::finding::Selection;
 use dist_agent::state_machine::registry::Registry;
 use dist_agent::{AgentError, AgentId, Agents, AgentsConfig};
@@ -111,7 +112,7 @@ pub async fn query_view(agents: Agents, id: AgentId) -> Result<Value, AgentError
 pub async fn search(agents: Agents, mut selection: Selection) -> Result<Vec<Vec<u8>>, AgentError> {
     let mut terms = Vec::new();
     loop {
-        let page = agents.find_page(&selection, None).await?;
+        let page = Searches::new(&agents).find_page(&selection, None).await?;
         terms.extend(page.rows.into_iter().map(|row| row.value));
         selection.cursor = page.next;
         if selection.cursor.is_none() {

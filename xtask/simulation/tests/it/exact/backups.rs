@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use dist_agent::agents::Cost;
+use dist_agent::agents::{Cost, Restorer, UntypedAgents};
 use dist_agent::node_support::backup::Block;
 use dist_agent::quotas::state::RestoreStep;
 use dist_agent::{AgentId, Agents};
@@ -71,12 +71,14 @@ impl Backup {
     pub async fn begin_restore<'a>(&self, requests: &mut Requests<'a>) -> Restoring<'a> {
         let blocks_clients = requests.random.percent(BLOCKING_PERCENT);
         let (name, restoring) = self.run(requests, blocks_clients, is_after_writing).await;
-        let read = async |agents: Agents| agents.restores(TIMEOUT).await;
+        let read = async |agents: Agents| Restorer::new(&agents).restores(TIMEOUT).await;
         let restores = requests.operate("a read of the restores", read).await;
         let own = restores.unfinished.iter().find(|restore| restore.name == name);
         assert_eq!(own.map(|restore| restore.blocks_clients), Some(blocks_clients), "{name}: {restores:?}");
         if blocks_clients {
-            let admit = async |agents: Agents, id: AgentId| agents.admit(&id, None, Cost::Command, TIMEOUT).await;
+            let admit = async |agents: Agents, id: AgentId| {
+                UntypedAgents::new(&agents).check_admission(&id, None, Cost::Command, TIMEOUT).await
+            };
             let request = |agents| admit(agents, self.ids[0].clone());
             let admitted = requests.cluster.anywhere(&mut requests.random, request).await;
             assert!(admitted.is_err(), "a command has passed the block of {name}");
@@ -89,7 +91,9 @@ impl Backup {
         let has_agents = |bytes: &[u8]| matches!(Block::from_bytes(bytes), Ok(Block::Agents { .. }));
         let stops = |request: &Request| matches!(request, Request::Restore { block, .. } if has_agents(block));
         let (name, _) = self.run(requests, false, stops).await;
-        let end = async |agents: Agents, name| agents.change_restores(&[RestoreStep::End(name)], TIMEOUT).await;
+        let end = async |agents: Agents, name| {
+            Restorer::new(&agents).change_restores(&[RestoreStep::End(name)], TIMEOUT).await
+        };
         requests.operate("the end of a restore", |agents| end(agents, name.clone())).await;
     }
 

@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use dist_agent::agent::indexes::Index;
 use dist_agent::agents::finding::Selection;
+use dist_agent::agents::{Conversions, Searches};
 use dist_agent::selecting::{Select, Source};
 use dist_agent::{AgentId, Agents, LogTime};
 use dist_agent_api::Code;
@@ -165,7 +166,8 @@ impl<'a> Deploys<'a> {
         let mut progress = None::<Conversion>;
         let step = async || {
             let request = Convert { module: TILL.into(), check: false, force: true, progress: progress.take() };
-            let take = async |agents: Agents, request| agents.conversion_step(request, TIMEOUT).await;
+            let take =
+                async |agents: Agents, request| Conversions::new(&agents).conversion_step(request, TIMEOUT).await;
             let next = self.requests.on_node("a step of a conversion", |agents| take(agents, request.clone())).await;
             self.requests.cluster.awaits_purge.set(next.stage == "purging");
             let state = format!("{next:?}");
@@ -282,7 +284,7 @@ impl<'a> Deploys<'a> {
             let view = agents.registry().view(TILL).cloned();
             let select = Select { source: Source::All, view, of: vec!["total".to_owned()], ..Select::default() };
             let selection = Selection { select, ..Selection::new("default", TILL, Index::none()) };
-            let sum: u64 = agents.find_groups(&selection).await?[0].of["total"].sum.read().unwrap();
+            let sum: u64 = Searches::new(&agents).find_groups(&selection).await?[0].of["total"].sum.read().unwrap();
             Ok(if agents.registry().module(TILL).unwrap().version() == 1 { sum * 100 } else { sum })
         };
         let attempt = async || match cluster.on_node(random, sum).await {

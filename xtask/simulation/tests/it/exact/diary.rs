@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 
+use dist_agent::agents::UntypedAgents;
 use dist_agent::agents::finding::Selection;
 use dist_agent::stored::message::AGENTS_KEYSPACE;
 use dist_agent::{AgentError, AgentId, Agents, Position};
@@ -230,7 +231,7 @@ async fn relay(agents: Agents, id: AgentId, number: u64) -> Result<(), AgentErro
 }
 
 async fn await_message(agents: Agents, id: AgentId, expected: String) -> Result<(), AgentError> {
-    let mut listener = agents.listen_encoded(&id, Some(Position::START), TIMEOUT).await?;
+    let mut listener = UntypedAgents::new(&agents).listen_encoded(&id, Some(Position::START), TIMEOUT).await?;
     while let Ok(Ok(message)) = tokio::time::timeout(TIMEOUT, listener.next()).await {
         if message.is_some_and(|message| stored::message(&message.told).as_ref() == Some(&expected)) {
             return Ok(());

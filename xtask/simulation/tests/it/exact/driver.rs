@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use dist_agent::IdempotencyKey;
+use dist_agent::agents::Histories;
 use dist_agent::agents::history::Change;
 use dist_agent::stored::history::{Cause, Rewound};
 use dist_agent::{AgentError, AgentId, Agents, LogTime};
@@ -413,7 +414,7 @@ impl Driver<'_> {
         let request = |agents: Agents| {
             let id = id.clone();
             async move {
-                match agents.rewind(&id, to, newest, true, TIMEOUT).await? {
+                match Histories::new(&agents).rewind(&id, to, newest, true, TIMEOUT).await? {
                     Rewound::Running => Err(AgentError::not_happened("the rewind is still running".into())),
                     outcome => Ok(outcome),
                 }
@@ -432,7 +433,7 @@ impl Driver<'_> {
         let request = |agents: Agents| {
             let id = self.agents[at].id.clone();
             async move {
-                match agents.rewind(&id, to, newest, true, TIMEOUT).await {
+                match Histories::new(&agents).rewind(&id, to, newest, true, TIMEOUT).await {
                     Err(error @ AgentError::Malformed { .. }) => Ok(error.to_string()),
                     result => result.map(|outcome| format!("{outcome:?}")),
                 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use dist_agent::agent::indexes::Index;
+use dist_agent::agents::Searches;
 use dist_agent::agents::finding::Selection;
 use dist_agent::selecting::{Select, Source};
 use dist_agent::{AgentError, Agents};
@@ -84,7 +85,7 @@ fn random_search(random: &mut Random, of_index: &Selection, rows: &mut Vec<Row>)
 }
 
 async fn rows(requests: &mut Requests<'_>, mut selection: Selection) -> Vec<Row> {
-    let read = async |agents: Agents, selection: Selection| agents.find_page(&selection, None).await;
+    let read = async |agents: Agents, selection: Selection| Searches::new(&agents).find_page(&selection, None).await;
     let mut found = Vec::new();
     for _ in 0..MAX_PAGES {
         let page = requests.retried("a filtered page", |agents| read(agents, selection.clone())).await;
@@ -102,7 +103,7 @@ async fn rows(requests: &mut Requests<'_>, mut selection: Selection) -> Vec<Row>
 }
 
 async fn count(requests: &mut Requests<'_>, mut selection: Selection) -> u64 {
-    let read = async |agents: Agents, selection: Selection| agents.count_page(&selection).await;
+    let read = async |agents: Agents, selection: Selection| Searches::new(&agents).count_page(&selection).await;
     let mut sum = 0;
     for _ in 0..MAX_PAGES {
         let (count, next) = requests.retried("a filtered count", |agents| read(agents, selection.clone())).await;
@@ -115,6 +116,6 @@ async fn count(requests: &mut Requests<'_>, mut selection: Selection) -> u64 {
 }
 
 async fn groups(agents: Agents, selection: Selection) -> Result<BTreeMap<String, u64>, AgentError> {
-    let groups = agents.find_groups(&selection).await?;
+    let groups = Searches::new(&agents).find_groups(&selection).await?;
     Ok(groups.into_iter().map(|group| (group.by[0].read().unwrap(), group.count)).collect())
 }

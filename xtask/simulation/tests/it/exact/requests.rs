@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use dist_agent::IdempotencyKey;
 use dist_agent::agents::history::Change;
+use dist_agent::agents::{Histories, Inspector};
 use dist_agent::stored::history::Rewound;
 use dist_agent::{AgentError, AgentHandle, AgentId, Agents, LogTime};
 use testkit::Random;
@@ -115,7 +116,12 @@ impl Requests<'_> {
     pub async fn outbox(&mut self, id: &AgentId) -> (usize, usize) {
         let request = |agents: Agents| {
             let id = id.clone();
-            async move { agents.stored(&id, TIMEOUT).await.map(|stored| (stored.effects_waiting, stored.dead_letters)) }
+            async move {
+                Inspector::new(&agents)
+                    .stored(&id, TIMEOUT)
+                    .await
+                    .map(|stored| (stored.effects_waiting, stored.dead_letters))
+            }
         };
         self.retried("a read of the effects", request).await
     }
@@ -125,7 +131,7 @@ impl Requests<'_> {
         let rewind = |agents: Agents| {
             let id = id.clone();
             async move {
-                match agents.rewind(&id, to, newest, true, TIMEOUT).await? {
+                match Histories::new(&agents).rewind(&id, to, newest, true, TIMEOUT).await? {
                     Rewound::Running => Err(AgentError::not_happened("the rewind is still running".into())),
                     outcome => Ok(outcome),
                 }

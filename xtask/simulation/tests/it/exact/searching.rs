@@ -2,6 +2,7 @@
 //! page that succeeds must be complete.
 
 use dist_agent::agent::module::Module;
+use dist_agent::agents::Searches;
 use dist_agent::agents::finding::Selection;
 use dist_agent::generated::IndexValue as _;
 use dist_agent::{Agent, AgentError, AgentId, Agents};
@@ -110,12 +111,12 @@ async fn read_page(
     module: Option<&'static dyn Module>,
 ) -> Result<Page, AgentError> {
     if kind == Kind::Count {
-        let (count, next) = agents.count_page(&selection).await?;
+        let (count, next) = Searches::new(&agents).count_page(&selection).await?;
         return Ok(Page { count: count as usize, entries: Vec::new(), next });
     }
     let (bytes, mut entries) = (encode_to_vec(&()).unwrap(), Vec::new());
     let query = module.zip(Some(&bytes[..]));
-    let page = agents.find_page(&selection, query).await?;
+    let page = Searches::new(&agents).find_page(&selection, query).await?;
     assert!(page.rows.len() <= selection.limit as usize, "a page of {selection:?} is too long");
     for row in page.rows {
         let label = Label::read_value(&mut &row.value[..]).unwrap();

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use dist_agent::testing::TestAgents;
 use dist_agent::{AgentId, Agents, LogTime, Registry};
+use dist_agent_core::agents::{Histories, Restorer, Saver};
 use tokio::time::sleep;
 
 use super::{Jobs, SECOND, rung};
@@ -86,9 +87,10 @@ async fn a_restore_replaces_the_agent_of_a_job_only_while_it_is_untouched() {
     }
     nodes[0].agents.get::<Jobs>("default", "a").unwrap().declare("other".into(), 3_600, None).await.unwrap();
     let checkpoint = nodes[0].kv.take_checkpoint(Vec::new(), TIMEOUT).await.unwrap().unwrap();
-    let (key, cell) = nodes[0].agents.save_at((checkpoint.id, None), None, TIMEOUT).await.unwrap().unwrap().0.remove(0);
+    let (key, cell) =
+        Saver::new(&nodes[0].agents).save_at((checkpoint.id, None), None, TIMEOUT).await.unwrap().unwrap().0.remove(0);
     for (node, is_written) in nodes.iter().zip([false, true]) {
-        assert_eq!(node.agents.restore(&key, cell.clone(), false, TIMEOUT).await, Ok(is_written));
+        assert_eq!(Restorer::new(&node.agents).restore(&key, cell.clone(), false, TIMEOUT).await, Ok(is_written));
     }
     assert_eq!(due(&nodes[1]).await.unwrap(), due(&nodes[0]).await.unwrap());
     stop_all(nodes).await;
@@ -111,11 +113,12 @@ async fn a_restored_job_that_the_program_omits_does_not_run() {
     pass_next_run(&old).await;
     let before = runs(&old).await;
     let checkpoint = old.kv.take_checkpoint(Vec::new(), TIMEOUT).await.unwrap().unwrap();
-    let (key, cell) = old.agents.save_at((checkpoint.id, None), None, TIMEOUT).await.unwrap().unwrap().0.remove(0);
+    let (key, cell) =
+        Saver::new(&old.agents).save_at((checkpoint.id, None), None, TIMEOUT).await.unwrap().unwrap().0.remove(0);
     old.stop().await;
 
     sleep(65 * SECOND).await;
-    assert_eq!(new.agents.restore(&key, cell, false, TIMEOUT).await, Ok(true));
+    assert_eq!(Restorer::new(&new.agents).restore(&key, cell, false, TIMEOUT).await, Ok(true));
     eventually("the overdue job is cancelled", None, async || due(&new).await).await;
     assert_eq!(runs(&new).await, before);
     new.stop().await;
@@ -134,7 +137,7 @@ async fn a_job_does_not_repeat_after_a_rewind_and_stops_when_the_program_omits_i
     assert_eq!(runs(&node).await, before + 1);
 
     let (next, newest) = (due(&node).await, node.agents.history(&id, None, 1, TIMEOUT).await.unwrap().changes[0].id);
-    node.agents.rewind(&id, to, newest, true, TIMEOUT).await.unwrap();
+    Histories::new(&node.agents).rewind(&id, to, newest, true, TIMEOUT).await.unwrap();
     eventually("the timer continues", next, async || due(&node).await).await;
     assert_eq!(runs(&node).await, before);
 

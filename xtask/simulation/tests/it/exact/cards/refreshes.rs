@@ -4,6 +4,7 @@
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 
 use dist_agent::agent::indexes::{Index, IndexValues};
+use dist_agent::agents::Searches;
 use dist_agent::generated::{IndexValue as _, add_values};
 use dist_agent::state_machine::registry::Registry;
 use dist_agent::stored::message::AGENTS_KEYSPACE;
@@ -113,7 +114,7 @@ impl Cards<'_> {
         let read = async |agents: Agents, mut selection: dist_agent::agents::finding::Selection| {
             let mut all = Vec::new();
             loop {
-                let page = agents.find_page(&selection, None).await?;
+                let page = Searches::new(&agents).find_page(&selection, None).await?;
                 all.extend(
                     page.rows
                         .iter()
