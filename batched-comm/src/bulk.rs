@@ -50,8 +50,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use checked_locks::Mutex;
 use futures_util::FutureExt;
-use parking_lot::Mutex;
 use quinn::{RecvStream, SendStream, VarInt, WriteError};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;

@@ -10,7 +10,7 @@ use std::marker::PhantomData;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use versioned_types::{
     Description, Detail, FIRST_VERSION, Part, Versioned, Wire, describe, last_change, newest_version,
 };

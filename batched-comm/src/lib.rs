@@ -44,8 +44,6 @@ pub mod error;
 mod name;
 #[doc(hidden)]
 pub mod text;
-#[cfg_attr(test, path = "../tests/threads/mod.rs")]
-mod sync;
 
 pub use rkyv;
 pub use versioned_types::{Wire, messages};

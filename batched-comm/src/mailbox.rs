@@ -14,6 +14,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use checked_locks::{RwLock, RwLockReadGuard};
 use tokio::time::Instant;
 use versioned_types::Wire;
 
@@ -23,7 +24,6 @@ use crate::format::{Format, Label};
 use crate::frame::Refused;
 use crate::message::{Body, Message, Request, format_of};
 use crate::name::{MailboxName, NodeName};
-use crate::sync::{RwLock, RwLockReadGuard};
 
 pub(crate) use queue::{Arrived, GatheredMessages, Run};
 use queue::{Queue, TakenMessages};

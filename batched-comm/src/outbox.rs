@@ -22,6 +22,7 @@ use std::sync::atomic::Ordering;
 
 use std::task::{Poll, Waker};
 
+use checked_locks::{AtomicBool, Mutex};
 use rkyv::util::AlignedVec;
 use tokio::sync::Notify;
 
@@ -35,7 +36,6 @@ use crate::frame::{Head, Tag};
 use crate::lane_outlines::SentOutlines;
 use crate::name::NodeName;
 use crate::stats::Backlog;
-use crate::sync::{AtomicBool, Mutex};
 use crate::wait_queue::WaitQueue;
 use pending_reply::PendingReplyCount;
 

@@ -1,6 +1,6 @@
 //! The random numbers of an endpoint. They come from the system or, in tests, from a seeded generator.
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use rand::distr::{Distribution, StandardUniform};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

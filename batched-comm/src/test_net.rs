@@ -59,7 +59,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use checked_locks::{Mutex, MutexGuard};
 use quinn::AsyncUdpSocket;
 
 use crate::clock;

@@ -4,6 +4,8 @@
 
 use std::sync::Arc;
 
+use checked_locks::pauses::random;
+use checked_locks::runs::{Timers, on_thread, or_cancel, run_seeds};
 use futures_util::future::join_all;
 use tokio::sync::watch;
 
@@ -15,8 +17,6 @@ use crate::mailbox::{Arrived, GatheredMessages, Mailbox, Registry};
 use crate::message::Body;
 use crate::name::NodeName;
 use crate::outbox::{Finish, MessageClass, Next, Outbox, PendingReply, PushError};
-use crate::sync::pauses::random;
-use crate::sync::runs::{Timers, on_thread, or_cancel, run_seeds};
 
 const SEEDS: u64 = 3;
 const ROUNDS: usize = 15;

@@ -35,6 +35,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use checked_locks::Mutex;
 use dist_agent_core::agent::effects::{Delivery, NotDelivered, Sink, SinkAnswer};
 use dist_agent_core::agent::hook::AgentHook;
 use dist_agent_core::agent::listeners::Tells;
@@ -43,7 +44,6 @@ use dist_agent_core::agents::Agents;
 use dist_agent_core::generated::show_state;
 use dist_agent_core::state_machine::registry::{RegisterError, Registry, RegistryBuilder};
 use dist_agent_json::codec::{Codecs, to_json};
-use parking_lot::Mutex;
 use serde::Serialize;
 
 use self::current_task::{TrackedSink, track_sink};

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use tokio::time::Instant;
 
 use crate::info::DiskFault;

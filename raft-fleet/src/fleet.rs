@@ -29,8 +29,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use batched_comm::{Endpoint, NodeName};
+use checked_locks::Mutex;
 use futures_util::FutureExt;
-use parking_lot::Mutex;
 use rafted_value::encoded::EncodedValue;
 use rafted_value::hosting::ValueFactory;
 use rafted_value::requests::ClientSession;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use rafted_value::encoded::ExportedValue;
 
 use crate::messages::{AskImport, ImportAnswer, ImportStep};

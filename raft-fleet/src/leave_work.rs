@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use checked_locks::Mutex;
 use futures_util::future::BoxFuture;
-use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 /// The maximum time that [`Fleet::shutdown`](crate::Fleet::shutdown) waits for the work registered with

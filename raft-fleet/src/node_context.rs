@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use batched_comm::{Address, CallError, Endpoint, Message, NodeName, PeerState, Request};
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use rafted_value::error::QueryError;
 use rafted_value::hosting::DirectoryStart;
 use rafted_value::{ReplicaId, Store};

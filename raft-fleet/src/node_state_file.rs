@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use rafted_value::{Store, WireError, messages};
 use tokio::sync::watch;
 

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use rafted_value::LogTime;
 use tokio::sync::Notify;
 

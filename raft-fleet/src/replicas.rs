@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use checked_locks::{Mutex, MutexGuard, RwLock};
 use rafted_value::error::{InitializeError, StartError};
 use rafted_value::hosting::{ReplicaSpec, StoredReplica, UntypedReplica, ValueFactory};
 use rafted_value::recovery::RecoveryPlan as LogRecoveryPlan;

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use rafted_value::hosting::spawn_blocking;
 use tokio::task::JoinError;
 use tokio::time::Instant;

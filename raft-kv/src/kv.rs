@@ -11,8 +11,8 @@ pub(crate) mod keyspace;
 use std::sync::Arc;
 use std::time::Duration;
 
+use checked_locks::Mutex;
 use futures_util::stream::{self, StreamExt};
-use parking_lot::Mutex;
 use raft_fleet::info::LedGroup;
 use raft_fleet::{Fleet, FleetBuilder, FleetError, supervise};
 use rafted_value::error::{NotHappened, UnknownOutcome};

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use tokio::time::Instant;
 
 use self::request::TimeLimit;

@@ -27,9 +27,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use checked_locks::Mutex;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, WeakShared};
-use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 

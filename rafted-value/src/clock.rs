@@ -38,7 +38,8 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::sync::{Mutex, MutexGuard};
+use checked_locks::{Mutex, MutexGuard};
+
 use crate::value::LogTime;
 
 impl From<LogTime> for SystemTime {

@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::sync::{AtomicBool, AtomicU32, AtomicU64, Mutex};
+use checked_locks::{AtomicBool, AtomicU32, AtomicU64, Mutex};
 
 /// The default size limit for a node's write-ahead log, which all groups on the node share. The limit applies only
 /// while some groups skip their snapshots and keep their log entries, so that a downgrade stays possible.

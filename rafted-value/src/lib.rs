@@ -42,8 +42,6 @@ mod forms;
 mod runtime;
 mod backoff;
 pub mod stats;
-#[cfg_attr(test, path = "../../batched-comm/tests/threads/mod.rs")]
-mod sync;
 mod formats;
 #[cfg(any(test, all(fuzzing, feature = "test-store")))]
 mod damage;

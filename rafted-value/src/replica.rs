@@ -73,6 +73,8 @@ pub use self::sleep_wake::IdleState;
 pub(crate) use self::standalone_membership::Changed;
 use self::standalone_membership::Standalone;
 pub use self::status_watch::StatusChanges;
+use checked_locks::{AtomicBool, AtomicU64, Mutex};
+
 use crate::config::GroupConfig;
 use crate::error::{InitializeError, MembersError, StartError};
 use crate::membership::plan;
@@ -87,7 +89,6 @@ use crate::rpc::{Answer, ClusterTag, RequestBody};
 use crate::runtime::watch;
 use crate::status::{LogPosition, Member, ReplicaId, Role, Status};
 use crate::storage::store::Store;
-use crate::sync::{AtomicBool, AtomicU64, Mutex};
 use crate::transport::{Body, BoxFuture, Handler, Transport};
 use crate::value::erased_value::ValueFactory;
 use crate::value::{Context, LogTime, Value};

@@ -22,10 +22,10 @@ use std::future::Future;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use checked_locks::Mutex;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use openraft::{AsyncRuntime, OptionalSend};
-use parking_lot::Mutex;
 use rand::distr::StandardUniform;
 use rand::distr::uniform::{SampleRange, SampleUniform};
 use rand::prelude::Distribution;
@@ -191,7 +191,7 @@ fn timer_for(deadline: Instant) -> Instant {
     // Some tests look for races between threads. They stop the clock, so no timer would ever fire. In these tests,
     // treat a very near deadline as passed.
     #[cfg(test)]
-    let passes = || crate::sync::pauses::has_seed() || passes();
+    let passes = || checked_locks::pauses::has_seed() || passes();
     if deadline <= now() + MAX_BUSY_WAIT && passes() { deadline - GRID } else { on_grid(deadline) }
 }
 

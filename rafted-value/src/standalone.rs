@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use batched_comm::{Endpoint, NodeName};
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use tokio::task::JoinSet;
 
 use self::caller::Caller;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use tokio::time::timeout;
 
 use super::{BulkSender, FIXED_BYTES, SenderTransport, VERSION, check_header};

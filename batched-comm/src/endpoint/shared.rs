@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock};
+use checked_locks::{Mutex, RwLock};
 use tokio::runtime;
 use tokio::sync::{broadcast, oneshot};
 use tokio::task::JoinSet;

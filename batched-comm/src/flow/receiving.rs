@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 
 use super::{FlowState, Meter, Report, Reporter, message_bytes};
 use crate::error::FrameError;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use tokio::sync::{OnceCell, watch};
 
 use super::{FlowState, Meter, Report, Reporter};

@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use std::task::Waker;
 
+use checked_locks::{AtomicBool, AtomicUsize, Mutex};
 use tokio::time::Instant;
 
 use super::MAX_MAILBOX_BYTES;
@@ -22,7 +23,6 @@ use crate::format::Label;
 use crate::frame::Refused;
 use crate::message::Body;
 use crate::name::NodeName;
-use crate::sync::{AtomicBool, AtomicUsize, Mutex};
 
 /// The overhead of a message. Towards `MAX_MAILBOX_BYTES`, a message counts as its body's length plus this overhead.
 /// The overhead is larger than the size of an [`Arrived`], because in the worst case a message also needs a chunk of

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use tokio::sync::oneshot;
 use versioned_types::Wire;
 

@@ -9,8 +9,9 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use checked_locks::AtomicU64;
+
 use super::Outbox;
-use crate::sync::AtomicU64;
 
 /// The count is in the lower 32 bits of the integer. It cannot overflow, because memory would run out before 2^32
 /// replies are pending.

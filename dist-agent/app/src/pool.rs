@@ -21,11 +21,11 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use checked_locks::Mutex;
 use dist_agent_core::Caller;
 use dist_agent_core::runner_gate::{RunnerGate, SLOW_CALL, add_processor_time, add_processor_wait};
 use dist_agent_core::state_machine::local_state::failures::Trace;
 use dist_agent_core::stored::state::HandlerError;
-use parking_lot::Mutex;
 
 use self::roster::{OUTAGE_AFTER, Roster, count_failure, idle_death, report_replacement};
 use crate::failing::FailedCall;

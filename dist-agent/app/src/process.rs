@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 
 use crate::system;
 use crate::vitals::{Growth, Vitals};

@@ -256,7 +256,7 @@ fn authorities(path: &Path) -> Result<RootCerts, String> {
 
 #[cfg(test)]
 mod tests {
-    use parking_lot::Mutex;
+    use checked_locks::Mutex;
     use tokio::time::sleep;
 
     use super::*;

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use checked_locks::Mutex;
 use dist_agent_core::node_support::text_file::{self, FileError};
-use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::Clients;

@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use checked_locks::Mutex;
 use dist_agent_api::Location;
 use dist_agent_core::id::check_name;
 use dist_agent_core::node_support::rate;
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, Header, Validation};
-use parking_lot::Mutex;
 use quota::Rate;
 use serde::Deserialize;
 use serde_json::Value;

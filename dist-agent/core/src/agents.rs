@@ -64,8 +64,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use checked_locks::Mutex;
 use dist_agent_api::RefusalReason;
-use parking_lot::Mutex;
 use quota::{Limiter, Rate, TakeError};
 use raft_fleet::batched_comm::Identity;
 use raft_fleet::{ClientError, Fleet, FleetBuilder, FleetError, GroupError, UpgradeRefused, supervise};

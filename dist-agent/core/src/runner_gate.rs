@@ -16,8 +16,8 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
+use checked_locks::Mutex;
 use futures_util::FutureExt as _;
-use parking_lot::Mutex;
 use rafted_value::PendingPermit;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::Instant;

@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use serde_json::Value;
 
 use super::{

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use parking_lot::{Mutex, MutexGuard};
+use checked_locks::{Mutex, MutexGuard};
 
 use super::{
     client::{Client, Kind, Request, escaped},

@@ -24,9 +24,9 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use checked_locks::Mutex;
 use dist_agent_api::bodies::{EventBody, RecentEvents};
 use dist_agent_core::node_support::http_error::ApiError;
-use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use self::backlog::{Backlog, BacklogEntry};

@@ -11,11 +11,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
+use checked_locks::Mutex;
 use dist_agent_api::bodies::{BackupStatus, Problem};
 use dist_agent_core::agents::{Agents, Restorer, Saver};
 use dist_agent_core::error::refusal::Refused;
 use dist_agent_core::quotas::state::{Backups, Restores};
-use parking_lot::Mutex;
 use raft_fleet::Fleet;
 use raft_fleet::info::NodeState;
 use tokio::time::Instant;

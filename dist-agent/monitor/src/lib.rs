@@ -18,9 +18,9 @@ pub mod serving;
 
 use std::sync::{Arc, OnceLock};
 
+use checked_locks::Mutex;
 use dist_agent_app::pool::Pool;
 use dist_agent_auth::Clients;
-use parking_lot::Mutex;
 use raft_fleet::Fleet;
 use tokio::sync::watch;
 use tokio::task::JoinSet;

@@ -8,8 +8,8 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
+use checked_locks::Mutex;
 use dist_agent_api::bodies::Sample;
-use parking_lot::Mutex;
 use rafted_value::stats::TimeCounts;
 use tokio::time::Instant;
 

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use checked_locks::RwLock;
 use metrics::{Counter, Histogram};
-use parking_lot::RwLock;
 
 /// The series, indexed by method and status, and then by route. All three have few distinct values.
 type Series = BTreeMap<(&'static str, u16), BTreeMap<String, (Counter, Histogram)>>;

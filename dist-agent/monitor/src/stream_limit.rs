@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use checked_locks::Mutex;
 use dist_agent_api::RefusalReason;
 use dist_agent_core::node_support::http_error::ApiError;
-use parking_lot::Mutex;
 
 /// Watches always have this many places, even if listeners have reached the limit.
 const RESERVED_FOR_WATCHES: usize = 1_088;

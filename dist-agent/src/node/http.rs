@@ -41,6 +41,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::{self, Next};
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::{MethodFilter, MethodRouter, on};
+use checked_locks::Mutex;
 use dist_agent_api::{Code, Endpoint, Route};
 use dist_agent_app::pool::Pool;
 use dist_agent_core::local_node::check_leaders;

@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use batched_comm::NodeName;
+use checked_locks::Mutex;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 

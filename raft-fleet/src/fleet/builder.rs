@@ -11,7 +11,7 @@ use batched_comm::error::{BindError, MailboxError};
 #[cfg(feature = "test-net")]
 use batched_comm::test_net::TestNet;
 use batched_comm::{Endpoint, EndpointConfig, Identity, Mailbox, NodeName};
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use rafted_value::error::StoreError;
 use rafted_value::hosting::{DirectoryStart, ValueFactory};
 use rafted_value::routing::{GroupClient, QuicTransport, Transport, serve};

@@ -17,7 +17,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 
 use batched_comm::error::BindError;
 #[cfg(feature = "test-net")]

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use rafted_value::{LogTime, ReplicaId};
 use tokio::sync::Notify;
 use tokio::time::Instant;

@@ -4,7 +4,7 @@
 
 mod queue;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use rafted_value::ReplicaId;
 use tokio::sync::Notify;
 use tokio::time::Instant;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use batched_comm::{Address, Endpoint, NodeName, PeerState, PeerWatch, Request};
 use bytes::Bytes;
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use rafted_value::deadline_in;
 use rafted_value::hosting::UntypedReplica;
 use rafted_value::routing::{Body, BoxFuture, ClusterTag, QuicTransport, Route, Transport, TransportError};

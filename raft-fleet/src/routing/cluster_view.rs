@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use rafted_value::LogTime;
 use tokio::sync::watch;
 

@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use parking_lot::RwLock;
+use checked_locks::RwLock;
 use tokio::sync::watch;
 
 use crate::messages::Led;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use batched_comm::{Endpoint, PeerEvent, PeerState};
-use parking_lot::RwLock;
+use checked_locks::RwLock;
 use tokio::sync::{broadcast, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 

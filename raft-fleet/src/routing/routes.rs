@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use rafted_value::ReplicaId;
 use rafted_value::hosting::UntypedReplica;
 use rafted_value::routing::{ClusterTag, Route};

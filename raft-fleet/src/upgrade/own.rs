@@ -2,7 +2,7 @@
 //! groups keep writing the old formats until the new formats are "released". From then on, a downgrade is impossible.
 //! An operator can put upgrades "on hold" to keep a downgrade possible.
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use rafted_value::Forms;
 use rafted_value::requests::ClientSession;
 

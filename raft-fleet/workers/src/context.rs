@@ -8,13 +8,13 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use checked_locks::{AtomicBool, AtomicU64, Mutex};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use crate::config::MAX_WAIT;
 use crate::overview::{AnyGroup, Overview, RegistryOverview};
 use crate::stop_reason::StopReason;
-use crate::sync::{AtomicBool, AtomicU64, Mutex};
 use crate::undelivered::UndeliveredQueue;
 
 type AnyArc = Arc<dyn Any + Send + Sync>;

@@ -4,7 +4,7 @@ use std::fmt;
 
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 
 /// Why a request got no reply.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
+use checked_locks::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::ask::{ask_result, tell_result};
@@ -13,7 +14,6 @@ use crate::config::DEFAULT_TIMEOUT;
 use crate::error::{AskError, TellError};
 use crate::local_group::LocalGroup;
 use crate::mailbox::wake;
-use crate::sync::Mutex;
 use crate::worker::Worker;
 use crate::worker::core::{BoxFuture, Delivered, Ref};
 

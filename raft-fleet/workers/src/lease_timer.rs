@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::sync::AtomicU64;
+use checked_locks::AtomicU64;
 
 /// The expiry time of one uninterrupted lease. The workers that start under this lease share it.
 pub(crate) struct LeaseTimer {

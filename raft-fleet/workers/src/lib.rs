@@ -51,8 +51,6 @@ mod wire;
 #[cfg(any(test, feature = "fleet"))]
 mod names;
 mod fnv;
-#[cfg_attr(test, path = "../../../batched-comm/tests/threads/mod.rs")]
-mod sync;
 
 pub use crate::attached::Attached;
 pub use crate::balance::Balance;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use checked_locks::{AtomicU64, Mutex, RwLock};
 use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -24,7 +25,6 @@ use crate::sizing::Load;
 use crate::stop_reason::StopReason;
 use crate::supervisor::StopMode;
 use crate::supervisor_task::{NewWorker, Report, SupervisedWorker, SupervisorHandle};
-use crate::sync::{AtomicU64, Mutex, RwLock};
 use crate::worker::Worker;
 use crate::worker::core::{
     BoxFuture, CommonOf, Core, Delivered, MailOf, MemberList, Ref, RefTarget, RemoteRecipient, give_back,

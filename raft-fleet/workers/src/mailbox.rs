@@ -13,11 +13,11 @@ use std::mem::take;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use checked_locks::Mutex;
 use tokio::sync::oneshot;
 
 use crate::lease_timer::LeaseTimer;
 use crate::stop_reason::StopReason;
-use crate::sync::Mutex;
 
 /// Wakes a task. Never call this function while holding a lock, because a waker may run any code.
 pub(crate) fn wake(waker: Option<Waker>) {

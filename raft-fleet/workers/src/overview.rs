@@ -3,9 +3,10 @@
 use std::any::Any;
 use std::time::SystemTime;
 
+use checked_locks::Mutex;
+
 use crate::sizing::Load;
 use crate::stop_reason::StopReason;
-use crate::sync::Mutex;
 
 /// The groups and registries of a process: see [`Workers::overview`](crate::Workers::overview).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::pin::Pin;
 
-use crate::sync::Mutex;
+use checked_locks::Mutex;
 
 /// The maximum size of a state that a worker can save, in bytes. Each [`StateStore`] must accept states of this size.
 pub const MAX_SAVED_BYTES: usize = 1 << 20;

@@ -6,7 +6,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
+use checked_locks::pauses::random;
+use checked_locks::runs::{Timers, on_thread, or_cancel, run_seeds};
 use raft_fleet::Fleet;
 use raft_fleet::batched_comm::Identity;
 use raft_fleet::batched_comm::test_net::TestNet;
@@ -15,8 +17,6 @@ use tokio::time::{sleep, timeout};
 
 use crate::config::DEFAULT_GRACE;
 use crate::registry::NameError;
-use crate::sync::pauses::random;
-use crate::sync::runs::{Timers, on_thread, or_cancel, run_seeds};
 use crate::{Attached, Failure, Inbox, Registry, Worker, WorkerContext, Workers};
 
 const SEEDS: u64 = 2;

@@ -5,10 +5,10 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 
+use checked_locks::Mutex;
 use tokio::sync::Notify;
 
 use crate::config::MAX_UNDELIVERED;
-use crate::sync::Mutex;
 
 /// A message that no worker handled completely, although its sender got `Ok`.
 #[non_exhaustive]

@@ -4,8 +4,8 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use checked_locks::Mutex;
 use futures_util::FutureExt as _;
-use parking_lot::Mutex;
 use raft_fleet::LocalReplica;
 use rafted_value::{LogTime, ReplicaId};
 

@@ -14,8 +14,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use checked_locks::Mutex;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use parking_lot::Mutex;
 use raft_fleet::info::{NodeList, NodeState};
 use raft_fleet::{Fleet, Weight};
 use tokio::time::{Instant, sleep, timeout};

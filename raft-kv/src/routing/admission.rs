@@ -14,7 +14,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use rafted_value::error::{NotHappened, UnknownOutcome};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};

@@ -28,7 +28,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use rafted_value::{Candidate, Decider, Decision, Late, MAX_DECIDED_BYTES, Round, Table, encode_to_vec};
 
 use super::Shard;

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use rafted_value::{Context, LogTime};
 
 use super::message::{Follow, JournalPage, JournalPlace, ShardAnswer};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use rafted_value::{Context, LogTime, decode, encode_to_vec};
 
 use super::backup_messages::{Entry, SaveCursor, SavePlace, SavedPage};

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use rafted_value::{AppliedCommand, LeaderHook, Leading, LogTime};
 
 use crate::keyed_value::KeyedValue;

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use checked_locks::Mutex;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared, WeakShared};
-use parking_lot::Mutex;
 
 use crate::rpc::many::Claim;
 use crate::rpc::{Answer, ClusterTag, Envelope, Request, RequestBody};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::thread::ThreadId;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

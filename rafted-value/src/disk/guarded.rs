@@ -121,9 +121,10 @@ impl DiskFile for GuardedFile {
 #[cfg(test)]
 mod tests {
 
+    use checked_locks::Mutex;
+
     use super::*;
     use crate::disk::faulty::{Fault, FaultyDisk};
-    use parking_lot::Mutex;
 
     #[test]
     fn failed_writes_and_syncs_are_reported_unless_transient() {

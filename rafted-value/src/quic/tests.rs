@@ -1,7 +1,7 @@
 //! Tests the transport over QUIC. In particular, a node with a backlog must skip the requests that have waited too
 //! long, and answer the fresh requests.
 
-use parking_lot::Mutex as StdMutex;
+use checked_locks::Mutex as StdMutex;
 use testkit::recorder;
 
 use batched_comm::{EndpointConfig, Identity, NodeName};

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use checked_locks::AtomicBool;
 use futures_util::Stream;
 use openraft::OptionalSend;
 use openraft::base::{BoxFuture, BoxStream};
@@ -36,7 +37,6 @@ use crate::runtime::round_window::RoundWindow;
 use crate::runtime::watch;
 use crate::status::{Member, ReplicaId};
 use crate::storage::snapshot::{SnapshotBody, SnapshotThrottle};
-use crate::sync::AtomicBool;
 use crate::transport::{Transport, TransportError, transfer_time};
 
 /// The minimum timeout of a request with entries. Such a request needs time, because the receiver syncs the entries to

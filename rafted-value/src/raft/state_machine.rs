@@ -33,6 +33,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use checked_locks::{AtomicBool, AtomicU64, Mutex, RwLock};
 use futures_util::{Stream, StreamExt};
 use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -53,7 +54,6 @@ use crate::sessions::shared_entry;
 use crate::stats;
 use crate::storage::snapshot::{Content, FILE_RETRY, SnapshotBody, SnapshotError, SnapshotStore};
 use crate::storage::tables::ReplicaTable;
-use crate::sync::{AtomicBool, AtomicU64, Mutex, RwLock};
 use crate::value::erased_value::{AnyValue, ValueFactory, discard};
 use crate::value::hook::{HookQueue, ReadValue};
 use crate::value::{Context, Host as _, LogTime};

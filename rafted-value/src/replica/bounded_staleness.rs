@@ -27,6 +27,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use checked_locks::{AtomicBool, Mutex};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::raft::state_machine::Shared;
@@ -35,7 +36,6 @@ use crate::replica::read_index::{Read, ReadError};
 use crate::rpc::{Answer, RequestBody};
 use crate::runtime::watch;
 use crate::stats;
-use crate::sync::{AtomicBool, Mutex};
 
 /// The maximum number of bounded-staleness queries that wait at one replica. Further queries are refused.
 pub(crate) const MAX_WAITING: usize = 16_384;

@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use checked_locks::AtomicBool;
 use tokio::sync::Semaphore;
 
 use crate::error::NotHappened;
@@ -20,7 +21,6 @@ use crate::replica::proposal::{Proposal, unreadable};
 use crate::replica::result_gate::Results;
 use crate::runtime::threads::Threads;
 use crate::sessions::command_envelope::{self, Command, CommandId};
-use crate::sync::AtomicBool;
 use crate::value::LogTime;
 use crate::value::decider::progress::Progress;
 use crate::value::decider::{AnyDecider, Decision, EncodedCandidate, LeaderResult, MAX_DECIDED_BYTES, RoundBasis};

@@ -14,7 +14,7 @@ const LONG: Duration = Duration::from_secs(3);
 
 /// Records the requests for votes, and answers no request.
 #[derive(Default)]
-struct Requests(parking_lot::Mutex<Vec<RequestBody>>);
+struct Requests(checked_locks::Mutex<Vec<RequestBody>>);
 
 impl Transport for Requests {
     fn call(&self, node: &str, request: Bytes, timeout: Duration) -> BoxFuture<Result<Bytes, TransportError>> {

@@ -9,11 +9,11 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use checked_locks::{AtomicBool, AtomicU64, Mutex};
 use tokio::sync::Notify;
 
 use crate::clock::Clock;
 use crate::raft::state_machine::Raft;
-use crate::sync::{AtomicBool, AtomicU64, Mutex};
 
 /// The delay before the election timer of a woken replica runs. Its election timeout has expired while it slept, so it
 /// would otherwise ask for votes before it has handled the request that woke it. The delay is random, so that members

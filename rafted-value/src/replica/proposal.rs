@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use checked_locks::AtomicUsize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::error::{CommandError, NotHappened, UnknownOutcome};
 use crate::status::{Member, ReplicaId};
-use crate::sync::AtomicUsize;
 
 /// Why a proposal did not return a reply.
 #[derive(Debug, Clone, PartialEq)]

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use checked_locks::Mutex;
 use futures_util::future::Fuse;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -29,7 +30,6 @@ use crate::runtime::job_queue::MAX_WAIT;
 use crate::runtime::slow_work::MeanTime;
 use crate::runtime::threads::Threads;
 use crate::status::{Member, ReplicaId};
-use crate::sync::Mutex;
 
 /// The maximum number of a replica's jobs. While a slow command locks the value, each job blocks a thread. Without a
 /// limit, they would take the threads of all other groups.

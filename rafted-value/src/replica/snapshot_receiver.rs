@@ -11,6 +11,7 @@
 
 use std::sync::Arc;
 
+use checked_locks::Mutex;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::disk;
@@ -19,7 +20,6 @@ use crate::raft::state_machine::{Raft, Shared};
 use crate::raft_types::{SnapshotMeta, Vote};
 use crate::rpc::{Answer, SnapshotForm, SnapshotId};
 use crate::storage::snapshot::{ReceiveError, Refusal, SnapshotStore};
-use crate::sync::Mutex;
 use crate::transport::Body;
 
 /// Receives the snapshots that are sent to one replica.

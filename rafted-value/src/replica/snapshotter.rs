@@ -26,13 +26,13 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use checked_locks::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::raft::state_machine::{Built, Raft, Shared};
 use crate::raft_types::Metrics;
 use crate::storage::snapshot::{SnapshotStore, SnapshotThrottle};
 use crate::storage::wal::Pinned;
-use crate::sync::Mutex;
 
 /// How long to wait before asking openraft again to build a snapshot. openraft ignores such a request until it has
 /// processed the end of the previous build.

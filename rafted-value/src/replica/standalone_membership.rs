@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use checked_locks::{AtomicBool, AtomicU64};
 use openraft::{ChangeMembers, ReadPolicy};
 use tokio::time::Instant;
 
@@ -16,7 +17,6 @@ use crate::rpc::sender_identity::SenderIdentity;
 use crate::rpc::{ANY_INCARNATION, Answer, Request, RequestBody};
 use crate::status::{Member, ReplicaId, Role, Status};
 use crate::storage::store::Store;
-use crate::sync::{AtomicBool, AtomicU64};
 
 /// How often the leader checks whether a replica has caught up, or whether the leadership has changed.
 const PAUSE: Duration = Duration::from_millis(20);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use checked_locks::{AtomicBool, AtomicU64, Mutex};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
@@ -36,7 +37,6 @@ use crate::rpc::sender_identity::SenderIdentity;
 use crate::runtime;
 use crate::storage::snapshot::{SnapshotError, SnapshotStore};
 use crate::storage::store::Store;
-use crate::sync::{AtomicBool, AtomicU64, Mutex};
 use crate::transport::Transport;
 use crate::value::erased_value::{AnyValue, ValueFactory};
 use crate::value::{Context, size};

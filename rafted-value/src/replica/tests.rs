@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex};
+use checked_locks::{Condvar, Mutex};
 
 use super::*;
 use crate::config::ENCODING_VERSION;

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use checked_locks::AtomicU64;
 
 use crate::rpc::{ClusterTag, Envelope, Request, RequestBody};
 use crate::status::ReplicaId;
-use crate::sync::AtomicU64;
 
 /// The identity of a replica in its requests. A change of the field `incarnation` is visible in all clones.
 #[derive(Debug, Clone)]

@@ -21,12 +21,11 @@ use std::sync::Arc;
 use std::thread::{self, Thread};
 use std::time::Duration;
 
+use checked_locks::Mutex;
 use futures_util::FutureExt;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-
-use crate::sync::Mutex;
 
 /// If a job is still queued after this time, one more thread is woken for it.
 pub(crate) const MAX_WAIT: Duration = Duration::from_millis(2);

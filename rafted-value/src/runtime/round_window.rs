@@ -18,9 +18,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use checked_locks::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
-use crate::sync::Mutex;
 
 /// The maximum time that a batch waits for a permit, and that a group holds one.
 pub(crate) const MAX_WAIT: Duration = Duration::from_millis(100);

@@ -8,11 +8,10 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
+use checked_locks::{AtomicU64, AtomicUsize, RwLock, RwLockReadGuard};
 use openraft::async_runtime::watch::{RecvError, SendError, Watch, WatchReceiver, WatchSender};
 use openraft::{OptionalSend, OptionalSync};
 use tokio::sync::Notify;
-
-use crate::sync::{AtomicU64, AtomicUsize, RwLock, RwLockReadGuard};
 
 pub(crate) struct OrderedWatch;
 

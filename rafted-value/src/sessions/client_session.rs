@@ -25,13 +25,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use checked_locks::Mutex;
 use futures_util::FutureExt;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use crate::error::{CommandError, NotHappened, UnknownOutcome};
 use crate::sessions::command_envelope::{CommandId, SessionId};
-use crate::sync::Mutex;
 use crate::value::LogTime;
 
 /// The maximum number of commands that one client process may have open. Further commands wait.

@@ -4,8 +4,9 @@
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use checked_locks::Mutex;
+
 use crate::sessions::session_table::{Moved, Sessions, read_moved};
-use crate::sync::Mutex;
 use crate::value::{HookMessage, Host, LogTime, MalformedRecords, PendingPermit, SessionRecords};
 
 /// The requests of one command. They are behind a lock because a [`Context`](crate::Context) may be shared. The lock is

@@ -9,7 +9,7 @@ use std::time::Duration;
 use batched_comm::error::NameError;
 use batched_comm::{Endpoint, MailboxName, NodeName};
 use bytes::Bytes;
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 
 use super::route::set_addresses;
 use crate::client::{GroupClient, Route};

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use batched_comm::{Endpoint, NodeName};
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 
 use crate::client::Route;
 use crate::replica::UntypedReplica;

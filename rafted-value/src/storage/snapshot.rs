@@ -41,6 +41,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use checked_locks::{AtomicBool, Mutex};
 
 use self::file::{MAX_INLINE_BYTES, Pace, SnapshotDir, SnapshotFile, Source, Spool};
 use self::partial_transfers::Receiving;
@@ -54,7 +55,6 @@ use crate::runtime;
 use crate::runtime::threads::Threads;
 use crate::storage::tables::{ReplicaTable, Tree, TreeBase};
 use crate::storage::wal::{Done, SnapshotPointer, Wal, until_written};
-use crate::sync::{AtomicBool, Mutex};
 use crate::transport::Body;
 use crate::value::UpgradeError;
 use crate::value::erased_value::ValueFactory;

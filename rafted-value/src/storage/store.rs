@@ -29,6 +29,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use checked_locks::Mutex;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
@@ -53,7 +54,6 @@ use crate::storage::tables::{self, ReplicaTable, Shares, TableStats, Tables};
 #[cfg(test)]
 use crate::storage::wal::WalConfig;
 use crate::storage::wal::{Done, ReplicaLogState, ReplicaRecord, Wal, WalError, WalStats, until_written};
-use crate::sync::Mutex;
 
 pub use self::config::{StoreConfig, StoreConfigBuilder};
 pub use self::unsafe_recovery::{Recovered, RecoveryError};
@@ -236,7 +236,7 @@ impl Store {
     }
 
     /// Opens a directory on a test's disk. User code runs on the blocking threads of the current runtime. These threads
-    /// and the log's thread pause at random: see `crate::sync`.
+    /// and the log's thread pause at random: see `checked_locks::pauses`.
     #[cfg(test)]
     pub(crate) fn open_pausing(
         disk: &disk::faulty::FaultyDisk,
@@ -245,8 +245,8 @@ impl Store {
         clock: Arc<dyn Clock>,
         config: WalConfig,
     ) -> Result<Self, StoreError> {
-        let seed = crate::sync::pauses::random(u64::MAX);
-        disk.during_sync(move || crate::sync::pauses::seed_this_thread(seed));
+        let seed = checked_locks::pauses::random(u64::MAX);
+        disk.during_sync(move || checked_locks::pauses::seed_this_thread(seed));
         let threads = Threads::of(tokio::runtime::Handle::current());
         let environment = StoreEnvironment { clock, threads, apply_threads: None, engine: None };
         let open_log = |disk, dir: &Path| Wal::open(disk, dir, config);

@@ -30,13 +30,14 @@ pub(crate) use self::salvaged_base::SalvagedBase;
 pub(crate) use self::shares::Shares;
 use self::tree::Folder;
 pub(crate) use self::tree::{Tree, TreeBase};
+use checked_locks::{AtomicU64, Mutex};
+
 use crate::clock::Clock;
 use crate::disk::Disk;
 use crate::runtime::slow_work::SlowWork;
 use crate::runtime::threads::Threads;
 use crate::status::ReplicaId;
 use crate::storage::engine::Engine;
-use crate::sync::{AtomicU64, Mutex};
 
 /// The folder of the tables within a data directory.
 pub(crate) const FOLDER: &str = "tables";

@@ -61,10 +61,11 @@ mod tests;
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use checked_locks::{Condvar, Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
 #[cfg(test)]
@@ -129,7 +130,7 @@ impl Wal {
         let thread = std::thread::Builder::new().name("wal-appender".into()).spawn(move || appender.run());
         let thread =
             thread.map_err(|source| WalError::Io { action: "start the thread for", path: dir.into(), source })?;
-        *lock(&wal.handle.thread) = Some(thread);
+        *wal.handle.thread.lock() = Some(thread);
         Ok(wal)
     }
 
@@ -421,7 +422,7 @@ impl Wal {
 
     /// Takes ownership of the data directory's lock, and holds it as long as anything can still write to the log.
     pub(crate) fn hold_directory_lock(&self, directory: DiskLock) {
-        *lock(&self.handle.directory) = Some(directory);
+        *self.handle.directory.lock() = Some(directory);
     }
 
     /// Poisons the log, as if a write to the log had failed. Call this function when a write to another file of the
@@ -516,7 +517,7 @@ impl Wal {
     }
 
     fn state_lock(&self) -> MutexGuard<'_, QueueState> {
-        lock(&self.handle.shared.state)
+        self.handle.shared.state.lock()
     }
 
     fn submit(&self, done: Option<Done>, queue: impl FnOnce(&mut QueueState) -> io::Result<()>) {
@@ -592,13 +593,13 @@ fn check_entries(state: &QueueState, replica: u64, entries: &[LogEntry]) -> io::
 impl Handle {
     fn close(&self) {
         {
-            let mut state = lock(&self.shared.state);
+            let mut state = self.shared.state.lock();
             if state.phase == LogPhase::Open {
                 state.phase = if state.backing == Backing::Memory { LogPhase::Closed } else { LogPhase::Closing };
             }
         }
         self.shared.wake_appender();
-        let thread = lock(&self.thread).take();
+        let thread = self.thread.lock().take();
         if let Some(thread) = thread
             && thread.thread().id() != std::thread::current().id()
         {
@@ -606,10 +607,10 @@ impl Handle {
             let _ = thread.join();
         }
         #[cfg(any(test, feature = "test-store"))]
-        if let Some(appender) = lock(&self.stepped).take() {
+        if let Some(appender) = self.stepped.lock().take() {
             in_task::finish(&appender);
         }
-        drop(lock(&self.directory).take());
+        drop(self.directory.lock().take());
     }
 }
 
@@ -629,7 +630,7 @@ impl WalShared {
     /// Poisons the log. The callbacks in `waiting` and all queued callbacks are called with an error.
     fn poison(&self, reason: &str, mut waiting: Vec<Done>) {
         let error = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             if matches!(state.phase, LogPhase::Open | LogPhase::Closing) {
                 metrics::counter!(stats::LOG_FAILURES).increment(1);
             }
@@ -643,15 +644,4 @@ impl WalShared {
         self.room.notify_waiters();
         waiting.into_iter().for_each(|done| done(Err(error.error())));
     }
-}
-
-/// Locks a mutex even if a thread has panicked while it held the lock. This is safe, because no code under these locks
-/// can leave the data half updated.
-#[cfg_attr(test, track_caller)]
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // To provoke races, tests pause threads at random before they take a lock. The mutex of `crate::sync` has this
-    // pause built in. The log's `Condvar` needs the mutex of `std`, so the pause is added here.
-    #[cfg(test)]
-    crate::sync::pauses::pause();
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

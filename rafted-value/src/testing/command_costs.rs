@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 
 use super::single_replica::{Bag, TIMEOUT, lead};
 use crate::clock::TokioClock;

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
+use checked_locks::Mutex;
 use futures_util::future::try_join_all;
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::single_replica::{Bag, TIMEOUT, lead, start};

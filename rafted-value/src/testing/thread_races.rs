@@ -8,6 +8,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use checked_locks::pauses::random;
+use checked_locks::runs::{Timers, on_thread, or_cancel, run, run_seeds};
 use futures_util::future::join_all;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -25,8 +27,6 @@ use crate::sessions::encoding::{decode_answer, decode_reply, encode_command, enc
 use crate::status::LogPosition;
 use crate::storage::store::Store;
 use crate::storage::wal::{LogEntry, MIN_SEGMENT_BYTES, VoteRecord, Wal, WalConfig, until_written};
-use crate::sync::pauses::random;
-use crate::sync::runs::{Timers, on_thread, or_cancel, run, run_seeds};
 use crate::value::Value;
 use crate::value::erased_value::ValueFactory;
 

@@ -3,7 +3,7 @@
 use std::any::TypeId;
 use std::collections::BTreeMap;
 
-use parking_lot::{Mutex, RwLock};
+use checked_locks::{Mutex, RwLock};
 use versioned_types::hash::stable_hash;
 use versioned_types::{Conflict, Description, Detail, Record, describe};
 

@@ -21,11 +21,11 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use checked_locks::{AtomicU64, Mutex};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::stats;
 use crate::status::Member;
-use crate::sync::{AtomicU64, Mutex};
 use crate::transport::BoxFuture;
 use crate::value::conversions::read_reply;
 use crate::value::{Context, HookMessage, LogTime, Value, read_command};

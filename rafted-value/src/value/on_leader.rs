@@ -1,6 +1,6 @@
 //! The context of a command that runs on the leader ([`Value::RUNS_ON_LEADER`](crate::Value::RUNS_ON_LEADER)).
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 
 use crate::value::conversions::{catch_message, catch_panic};
 use crate::value::hook::Told;

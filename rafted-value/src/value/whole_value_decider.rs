@@ -4,7 +4,7 @@
 //! for each other. If a result is rejected, so are its successors, and the prediction begins again at the applied value.
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use versioned_types::ConversionError;
 
 use crate::codec::{Coded, Malformed, Reader, Writer};

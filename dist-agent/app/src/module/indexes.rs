@@ -7,9 +7,9 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use checked_locks::Mutex;
 use dist_agent_core::agent::indexes::IndexValues;
 use dist_agent_core::stored::state::{HandlerError, StoredState};
-use parking_lot::Mutex;
 use raft_kv::{Rows, fingerprint};
 use tokio::time::Instant;
 

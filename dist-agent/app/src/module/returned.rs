@@ -1,8 +1,8 @@
 //! Keeps the index results that a command has returned, until its shard asks for them. They depend on no rows, so they
 //! hold for that agent in that state.
 
+use checked_locks::Mutex;
 use dist_agent_core::stored::state::StoredState;
-use parking_lot::Mutex;
 use raft_kv::fingerprint;
 
 use crate::protocol::IndexResult;

@@ -10,8 +10,8 @@ use std::sync::{Arc, Weak};
 use std::thread::ThreadId;
 use std::time::{Duration, Instant};
 
+use checked_locks::{Condvar, Mutex};
 use dist_agent_core::runner_gate::add_processor_wait;
-use parking_lot::{Condvar, Mutex};
 
 use crate::failing::FailingMethods;
 use crate::health::{Incidents, Problem};

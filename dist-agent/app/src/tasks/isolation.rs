@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::link::TaskRunner;

@@ -13,7 +13,7 @@ use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use rafted_value::Backoff;
 use tokio::sync::{mpsc, watch};
 

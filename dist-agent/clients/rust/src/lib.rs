@@ -28,8 +28,8 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail};
+use checked_locks::{Mutex, RwLock};
 use dist_agent_api::{Location, headers::Header, routes};
-use parking_lot::{Mutex, RwLock};
 use serde_json::Value;
 use ureq::{
     config::ConfigBuilder,

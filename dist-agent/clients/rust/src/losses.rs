@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 
 use super::call::Outcome;
 

@@ -9,7 +9,7 @@ use std::any::TypeId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use parking_lot::RwLock;
+use checked_locks::RwLock;
 use rafted_value::UpgradeError;
 
 use crate::agent::Agent;

@@ -6,7 +6,7 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use tokio::time::Instant;
 
 /// After a quota has denied a slot, none is requested on a guess for this long. Each request is a log entry.

@@ -15,7 +15,7 @@ use std::marker::PhantomData;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use raft_kv::KvError;
 use rafted_value::awaited;
 use tokio::sync::watch;

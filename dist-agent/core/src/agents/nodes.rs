@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use raft_fleet::info::{NodeInfo, NodeState};
 use raft_fleet::{Fleet, FleetBuilder, UpgradeRefused, awaits_first_release, held_note, is_upgrading, released_forms};
 use rafted_value::Gate;

@@ -29,9 +29,9 @@ use std::future::IntoFuture as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use checked_locks::Mutex;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
-use parking_lot::Mutex;
 use raft_kv::{Keyspace, Kv, LedShard, Tenure, run_blocking};
 use rafted_value::Backoff;
 use tokio::task::JoinSet;

@@ -15,10 +15,10 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
+use checked_locks::Mutex;
 use dist_agent_api::RefusalReason;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
-use parking_lot::Mutex;
 use quota::Rate;
 use raft_fleet::Group;
 use raft_kv::{Keyspace, Tenure};

@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::RwLock;
+use checked_locks::RwLock;
 use rafted_value::{Clock, LogTime};
 
 use self::backfills::Backfills;

@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use checked_locks::Mutex;
 use dist_agent_api::bodies::{Problem, Severity};
-use parking_lot::Mutex;
 use raft_fleet::Fleet;
 use raft_fleet::disaster_recovery::{GroupReplicas, ReplicaProblem};
 use tokio::time::Instant;

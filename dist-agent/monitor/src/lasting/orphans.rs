@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use checked_locks::Mutex;
 use dist_agent_api::bodies::{Problem, Severity};
 use dist_agent_core::agents::listing::first_agents;
 use dist_agent_core::agents::nodes::modules_of;
 use dist_agent_core::agents::{Agents, Inspector};
 use dist_agent_core::id::AgentId;
-use parking_lot::Mutex;
 use raft_fleet::info::NodeState;
 use tokio::time::{Instant, sleep};
 

@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use batched_comm::error::ConnectError;
+use checked_locks::Mutex;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::bootstrap::ClusterKey;

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
+use checked_locks::{AtomicBool, Mutex};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
@@ -15,7 +16,6 @@ use crate::names::call::Event;
 use crate::names::run::{Bytes, Name};
 use crate::stop_reason::StopReason;
 use crate::supervisor_task::NewWorker;
-use crate::sync::{AtomicBool, Mutex};
 use crate::wire::read;
 use crate::worker::core::{BoxFuture, Core, StateOf, StateSaver, spawn};
 use crate::worker::{Failure, Origin, Worker};

@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use checked_locks::{AtomicBool, Mutex};
 use raft_fleet::batched_comm::formats::Format;
 use raft_fleet::batched_comm::{
     Address, CallError, Endpoint, MailboxName, NodeName, PeerState, PeersWatch, Request, Wire, encode,
@@ -38,7 +39,6 @@ use crate::names::slots::{Participant, Slot, View};
 use crate::overview::RegistryOverview;
 use crate::stop_reason::StopReason;
 use crate::supervisor::When;
-use crate::sync::{AtomicBool, Mutex};
 use crate::wire::read;
 use crate::worker::core::{BoxFuture, Core, Ref, StateOf, spawn};
 use crate::worker::{Handoff, Worker};

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use checked_locks::{AtomicBool, Mutex};
 use raft_fleet::batched_comm::error::SendError;
 use raft_fleet::batched_comm::{CallError, encode};
 use raft_fleet::rafted_value::Backoff;
@@ -19,7 +20,6 @@ use crate::error::{AskError, NotHappened, TellError, UnknownOutcome};
 use crate::names::call::{Answer, Call};
 use crate::names::run::{Name, ProcessId, Run};
 use crate::stop_reason::StopReason;
-use crate::sync::{AtomicBool, Mutex};
 use crate::wire::read;
 use crate::worker::Worker;
 use crate::worker::core::{BoxFuture, Delivered, Ref, RefTarget, RemoteHandle, RemoteRecipient, spawn};

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use checked_locks::AtomicU64;
 use raft_fleet::batched_comm::Wire;
 use raft_fleet::rafted_value::Backoff;
 use tokio::time::{Instant, sleep};
@@ -15,7 +16,6 @@ use tokio::time::{Instant, sleep};
 use super::saved_state::SavedFormat;
 use crate::config::START_TIMEOUT;
 use crate::state_store::{StateStore, StateStoreError};
-use crate::sync::AtomicU64;
 use crate::worker::core::{BoxFuture, StateOf, StateSaver};
 use crate::worker::{Failure, Worker};
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use raft_fleet::Fleet;
 use raft_fleet::batched_comm::error::MailboxError;
 use raft_fleet::batched_comm::{Mailbox, Wire};

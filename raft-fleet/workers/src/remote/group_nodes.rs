@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 
-use parking_lot::RwLock;
+use checked_locks::RwLock;
 use raft_fleet::batched_comm::NodeName;
 
 use crate::on_drop::OnDrop;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use raft_fleet::batched_comm::{
     Address, CallError, Endpoint, Incoming, Mailbox, MailboxName, Message, NodeName, PeerState, Request,
 };

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use checked_locks::{AtomicBool, AtomicU64, Mutex};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::error::Elapsed;
 
@@ -22,7 +23,6 @@ use crate::mailbox::{Common, Envelope, Mailbox, Numbered, Receipt, WaitingSender
 use crate::state_store::StateStoreError;
 use crate::stop_reason::StopReason;
 use crate::supervisor::MemberEvent;
-use crate::sync::{AtomicBool, AtomicU64, Mutex};
 
 pub(crate) type MailOf<W> = Envelope<<W as Worker>::Message, <W as Worker>::Reply>;
 pub(crate) type CommonOf<W> = Common<<W as Worker>::Message, <W as Worker>::Reply>;

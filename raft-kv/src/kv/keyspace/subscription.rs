@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use rafted_value::encoded::answer_fingerprint;
 use rafted_value::error::NotHappened;
 use tokio::sync::Semaphore;

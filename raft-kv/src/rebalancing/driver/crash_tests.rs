@@ -10,7 +10,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use raft_fleet::GroupError;
 use rafted_value::error::{QueryError, UnknownOutcome};
 use rafted_value::harness::{HarnessOutcome, ValueHarness};

@@ -1,9 +1,9 @@
 //! Tests of the dispatcher with in-memory groups. Each test decides which faults the groups have, and when keys move
 //! between shards.
 
-use parking_lot::Mutex as StdMutex;
 use std::collections::{BTreeMap, VecDeque};
 
+use checked_locks::Mutex as StdMutex;
 use rafted_value::{Context, Forms, decode, encode};
 use tokio::time::sleep;
 

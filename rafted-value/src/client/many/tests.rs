@@ -2,7 +2,7 @@
 
 use std::sync::{OnceLock, Weak};
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use tokio::time::sleep;
 
 use super::*;

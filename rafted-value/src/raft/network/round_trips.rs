@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use tokio::time::Instant;
 
 /// A link is *long* if its round trip exceeds this. On a shorter link, large batches gain more than overlapping ones.

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::Ordering;
 
+use checked_locks::{AtomicBool, AtomicU64, Mutex};
 use tokio::sync::{Notify, oneshot};
 
 use super::Shared;
@@ -13,7 +14,6 @@ use crate::raft_types::position;
 use crate::status::LogPosition;
 use crate::storage::snapshot::Content;
 use crate::storage::store::digests::Digest;
-use crate::sync::{AtomicBool, AtomicU64, Mutex};
 use crate::value::digest::NotCompared;
 use crate::value::erased_value::{AnyValue, discard};
 use crate::value::size::LARGE_BYTES;

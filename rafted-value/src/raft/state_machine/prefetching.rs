@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use checked_locks::Mutex;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use openraft::EntryPayload;
@@ -18,7 +19,6 @@ use crate::runtime::slow_work::SlowWork;
 use crate::runtime::threads::Threads;
 use crate::sessions::command_envelope::{Command, Recipient};
 use crate::sessions::shared_entry;
-use crate::sync::Mutex;
 use crate::value::erased_value::Fetch;
 
 impl Shared {

@@ -8,9 +8,8 @@
 
 use std::sync::atomic::Ordering;
 
+use checked_locks::{AtomicBool, Mutex};
 use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot};
-
-use crate::sync::{AtomicBool, Mutex};
 
 /// How a build ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -19,6 +19,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use std::{fmt, fs, mem, thread};
 
+use checked_locks::{Mutex, RwLock};
 use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::compaction::{Leveled, PullDown};
 use lsm_tree::config::{CompressionPolicy, PartitioningPolicy, PinningPolicy, RestartIntervalPolicy};
@@ -27,7 +28,6 @@ use lsm_tree::{
     AbstractTree, AnyTree, BoxedIterator, Cache, CompressionType, Config, DescriptorTable, Metrics, SeqNo,
     SequenceNumberCounter, Table as DataFile, Tree,
 };
-use parking_lot::{Mutex, RwLock};
 
 use super::{CacheStats, Change, Engine, FileCheck, FileStats, Files, Row, View};
 use crate::disk::{self, Disk, RealDisk, create_private_dir};

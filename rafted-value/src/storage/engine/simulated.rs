@@ -9,8 +9,8 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use checked_locks::Mutex;
 use crc32c::crc32c;
-use parking_lot::Mutex;
 
 use super::{CacheStats, Change, Engine, FileCheck, FileStats, Files, Row, View};
 use crate::disk::{Disk, DiskFile};

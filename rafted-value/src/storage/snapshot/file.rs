@@ -8,10 +8,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use checked_locks::AtomicBool;
 
 use crate::disk::{Disk, DiskFile};
 use crate::runtime::threads::Threads;
-use crate::sync::AtomicBool;
 
 /// The maximum size of a snapshot that is stored inline, as a record of the write-ahead log. Larger snapshots get their
 /// own file. Writing a file takes three syncs, which is too expensive for a small snapshot.

@@ -19,13 +19,13 @@ use std::io::{self, Write};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use checked_locks::Mutex;
 use tokio::task::JoinSet;
 
 use super::file::Spool;
 use crate::clock::Clock;
 use crate::rpc::SnapshotId;
 use crate::runtime;
-use crate::sync::Mutex;
 
 /// The maximum number of snapshots that a node receives concurrently. Further senders are refused and must try again
 /// later. Senders are refused instead of queued, because each holds one of its own node's few permits to send. A

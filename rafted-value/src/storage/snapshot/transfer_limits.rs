@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use checked_locks::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::partial_transfers::Parts;
 use super::rate::Rate;
 use crate::clock::Clock;
 use crate::config::ConfigError;
-use crate::sync::Mutex;
 
 /// The maximum number of snapshots that a node sends concurrently. Further senders wait for a permit. While they wait,
 /// they hold no resources that other tasks need.

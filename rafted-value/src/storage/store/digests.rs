@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use tokio::sync::{OnceCell, Semaphore};
 
 use super::Store;

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use checked_locks::AtomicU64;
+use checked_locks::Mutex;
 use tokio::sync::{Notify, OwnedMutexGuard, Semaphore};
 
 use self::drafts::Draft;
@@ -18,7 +19,6 @@ use crate::disk::is_transient;
 use crate::runtime::threads::Threads;
 use crate::storage::engine::Change;
 use crate::storage::wal::Wal;
-use crate::sync::AtomicU64;
 use crate::value::table::Table;
 
 /// The pause after a flush or compaction has failed, for instance because the disk is full.

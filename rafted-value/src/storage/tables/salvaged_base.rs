@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::{fmt, io};
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 
 use crate::storage::engine::{self, Remains, Row};
 use crate::value::table::{Base, END};

@@ -6,14 +6,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{fmt, io};
 
-use parking_lot::{Mutex, RwLock};
+use checked_locks::{AtomicBool, AtomicU64};
+use checked_locks::{Mutex, RwLock};
 use tokio::sync::Notify;
 
 use super::read_times::ReadTimes;
 use crate::disk::is_full;
 use crate::runtime::threads::Threads;
 use crate::storage::engine::{Change, Engine, Files, Row, View};
-use crate::sync::{AtomicBool, AtomicU64};
 use crate::value::table::{Base, END};
 
 /// With this many unmerged writes, the next write waits for a compaction.

@@ -4,15 +4,15 @@
 //! batch's callbacks. Usually a dedicated thread runs the steps, but a test may run them itself.
 
 use std::io;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::WalShared;
 use super::index::{Item, Location};
 use super::queue::{Batch, BatchedRecord, LogPhase, QueueState, Scrub};
 use super::record::{self, BATCH_HEADER_BYTES, BatchHeader, FIRST_OFFSET, UNUSED};
 use super::segment::{Segments, Slot, SpaceError};
 use super::space::Purpose;
-use super::{WalShared, lock};
 use crate::stats;
 
 /// The log may grow to this many segments before it starts to copy records out of the oldest segment. In a smaller log,
@@ -167,19 +167,19 @@ impl Appender {
     /// the node accepts commands again once the disk has room.
     fn wait(&mut self) -> AppendStep {
         let shared = self.shared.clone();
-        let mut state = lock(&shared.state);
+        let mut state = shared.state.lock();
         while !state.has_work() && state.phase == LogPhase::Open {
             state.appender_waits = true;
             if !state.space.is_scarce() {
-                state = shared.work.wait(state).unwrap_or_else(PoisonError::into_inner);
+                shared.work.wait(&mut state);
                 continue;
             }
-            let waited = shared.work.wait_timeout(state, FULL_RETRY).unwrap_or_else(PoisonError::into_inner);
-            drop(waited);
+            shared.work.wait_for(&mut state, FULL_RETRY);
+            drop(state);
             if let AppendStep::Stopped = self.retry_full_disk() {
                 return AppendStep::Stopped;
             }
-            state = lock(&shared.state);
+            state = shared.state.lock();
         }
         state.appender_waits = false;
         AppendStep::Idle
@@ -197,10 +197,10 @@ impl Appender {
     /// Publishes the log's room. While space is scarce, also makes the log shrink, even if no caller writes.
     fn manage_space(&mut self) {
         let now = tokio::time::Instant::now();
-        let is_lending = lock(&self.shared.state).space.check_loan(now);
+        let is_lending = self.shared.state.lock().space.check_loan(now);
         self.segments.set_lending(is_lending);
         let room = if self.waits_for == Some(DISK_IS_FULL) { Some(0) } else { self.segments.room_bytes() };
-        let mut state = lock(&self.shared.state);
+        let mut state = self.shared.state.lock();
         state.space.set_room(room, self.segments.segment_bytes);
         if !state.space.is_scarce() {
             return;
@@ -231,10 +231,10 @@ impl Appender {
 
     /// Writes one batch, if there is one.
     pub(crate) fn step(&mut self) -> AppendStep {
-        lock(&self.shared.state).writing_since.get_or_insert_with(tokio::time::Instant::now);
+        self.shared.state.lock().writing_since.get_or_insert_with(tokio::time::Instant::now);
         let step = self.write_next();
         if step != AppendStep::Full {
-            lock(&self.shared.state).writing_since = None;
+            self.shared.state.lock().writing_since = None;
         }
         step
     }
@@ -244,7 +244,7 @@ impl Appender {
             Some(batch) => batch,
             None => match self.take() {
                 Ok(Some(batch)) => batch,
-                Ok(None) if lock(&self.shared.state).phase == LogPhase::Open => return AppendStep::Idle,
+                Ok(None) if self.shared.state.lock().phase == LogPhase::Open => return AppendStep::Idle,
                 Ok(None) => return AppendStep::Stopped,
                 Err(reason) => return self.fail(&reason, Vec::new()),
             },
@@ -296,7 +296,7 @@ impl Appender {
         let freed = self.segments.free(batch.oldest_use);
         let room = self.segments.room_bytes();
         let active = self.segments.used.get(&slot.use_number).map(|used| used.segment.clone());
-        let mut state = lock(&self.shared.state);
+        let mut state = self.shared.state.lock();
         let length = batch.bytes.len() as u64;
         let body_offset = slot.offset + BATCH_HEADER_BYTES as u64;
         for batched in &batch.batched {
@@ -337,12 +337,12 @@ impl Appender {
     }
 
     fn continue_scrub(&mut self) {
-        let before = std::mem::replace(&mut lock(&self.shared.state).scrub, Scrub::Running);
+        let before = std::mem::replace(&mut self.shared.state.lock().scrub, Scrub::Running);
         if before == Scrub::Requested {
             self.segments.retire();
         } else if self.segments.has_replaced_retired() {
             let failure = self.segments.confirm_removals().err().map(|error| error.to_string());
-            let mut state = lock(&self.shared.state);
+            let mut state = self.shared.state.lock();
             // A new scrub may have been requested meanwhile.
             if state.scrub == Scrub::Running {
                 state.scrub = Scrub::Ended { failure };
@@ -364,7 +364,7 @@ impl Appender {
     /// to fail the batch's writes, because its records are already in the index, where readers can see them.
     fn delay(&mut self, batch: Batch, is_full: bool) -> AppendStep {
         let reason = if is_full { DISK_IS_FULL } else { "the process has too many open files" };
-        let mut state = lock(&self.shared.state);
+        let mut state = self.shared.state.lock();
         if self.waits_for != Some(reason) {
             tracing::error!(dir = %self.segments.dir.display(), reason, "log writes are waiting");
         }
@@ -390,7 +390,7 @@ impl Appender {
     /// Takes the next batch. If the oldest segment must be freed, adds copies of its live records to the batch.
     fn take(&mut self) -> Result<Option<Batch>, String> {
         let segment_to_reclaim = {
-            let mut state = lock(&self.shared.state);
+            let mut state = self.shared.state.lock();
             if matches!(state.phase, LogPhase::Closed | LogPhase::Poisoned(_)) || !state.has_work() {
                 return Ok(None);
             }
@@ -404,7 +404,7 @@ impl Appender {
             None => Candidates::default(),
         };
         let shared = self.shared.clone();
-        let mut state = lock(&shared.state);
+        let mut state = shared.state.lock();
         let Some(mut batch) = state.take() else {
             return Ok(None);
         };
@@ -507,7 +507,7 @@ struct PoisonOnExit(Arc<WalShared>);
 
 impl Drop for PoisonOnExit {
     fn drop(&mut self) {
-        let phase = lock(&self.0.state).phase.clone();
+        let phase = self.0.state.lock().phase.clone();
         if matches!(phase, LogPhase::Open | LogPhase::Closing) {
             self.0.poison("the appender's thread has ended", Vec::new());
         }

@@ -2,12 +2,14 @@
 //! has its own thread, but tests in virtual time need it to be a task.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
+
+use checked_locks::Mutex;
 
 use super::appender::{AppendStep, Appender, FULL_RETRY};
 use super::queue::LogPhase;
-use super::{Wal, WalConfig, WalError, WalShared, lock};
+use super::{Wal, WalConfig, WalError, WalShared};
 use crate::disk::Disk;
 
 /// The virtual time that writing and syncing a batch takes.
@@ -18,7 +20,7 @@ impl Wal {
     pub(crate) fn open_in_task(disk: Arc<dyn Disk>, dir: &Path, config: WalConfig) -> Result<Wal, WalError> {
         let (wal, appender) = Self::open_stepped(disk.clone(), dir, config)?;
         let appender = Arc::new(Mutex::new(appender));
-        *lock(&wal.handle.stepped) = Some(appender.clone());
+        *wal.handle.stepped.lock() = Some(appender.clone());
         drop(crate::runtime::spawn(run(appender, wal.handle.shared.clone(), disk)));
         Ok(wal)
     }
@@ -36,10 +38,10 @@ async fn run(appender: Arc<Mutex<Appender>>, shared: Arc<WalShared>, disk: Arc<d
         tokio::time::sleep(SYNC).await;
         let began = tokio::time::Instant::now();
         while began.elapsed() < disk.delay() {
-            lock(&shared.state).writing_since.get_or_insert(began);
+            shared.state.lock().writing_since.get_or_insert(began);
             tokio::time::sleep(10 * SYNC).await;
         }
-        last = lock(&appender).step();
+        last = appender.lock().step();
     }
 }
 
@@ -47,7 +49,7 @@ async fn run(appender: Arc<Mutex<Appender>>, shared: Arc<WalShared>, disk: Arc<d
 async fn wait(appender: &Mutex<Appender>, shared: &WalShared) {
     loop {
         let is_scarce = {
-            let mut state = lock(&shared.state);
+            let mut state = shared.state.lock();
             state.appender_waits = !state.has_work() && state.phase == LogPhase::Open;
             if !state.appender_waits {
                 return;
@@ -59,7 +61,7 @@ async fn wait(appender: &Mutex<Appender>, shared: &WalShared) {
             called.await;
         } else if tokio::time::timeout(FULL_RETRY, called).await.is_err() {
             // Ignore the result. If the retry fails, it marks the log as failed, so the next step returns `Stopped`.
-            let _ = lock(appender).retry_full_disk();
+            let _ = appender.lock().retry_full_disk();
         }
     }
 }
@@ -68,6 +70,6 @@ async fn wait(appender: &Mutex<Appender>, shared: &WalShared) {
 /// because `close` waits until that thread has written them.
 pub(super) fn finish(appender: &Mutex<Appender>) {
     // If the appender is locked, its task is running a step. The task then continues until everything is written.
-    let Ok(mut appender) = appender.try_lock() else { return };
+    let Some(mut appender) = appender.try_lock() else { return };
     while appender.step() == AppendStep::Wrote {}
 }

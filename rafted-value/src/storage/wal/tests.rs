@@ -69,13 +69,13 @@ impl Completion {
     fn done(&self) -> Done {
         let reported = self.0.clone();
         Box::new(move |result| {
-            let before = lock(&reported).replace(result.map_err(|error| error.to_string()));
+            let before = reported.lock().replace(result.map_err(|error| error.to_string()));
             assert_eq!(before, None, "called twice");
         })
     }
 
     fn get(&self) -> Option<Result<(), String>> {
-        lock(&self.0).clone()
+        self.0.lock().clone()
     }
 
     fn is_ok(&self) -> bool {
@@ -236,12 +236,12 @@ fn the_callbacks_of_one_replica_run_in_order() {
         let order = order.clone();
         let done = Box::new(move |result: io::Result<()>| {
             result.unwrap();
-            lock(&order).push(index);
+            order.lock().push(index);
         });
         wal.append(1, vec![entry(1, index, &[7; 300])], done);
     }
     step_all(&mut appender);
-    assert_eq!(*lock(&order), (0..200).collect::<Vec<_>>());
+    assert_eq!(*order.lock(), (0..200).collect::<Vec<_>>());
 }
 
 #[test]

@@ -3,10 +3,12 @@
 //! other ready tasks. These tasks may queue entries of other Raft groups, which then share the sync. If the previous
 //! entries came from the same group, probably no other group is busy, and there is no delay.
 
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 
+use checked_locks::MutexGuard;
+
+use super::WalShared;
 use super::queue::QueueState;
-use super::{WalShared, lock};
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Wake {
@@ -56,7 +58,7 @@ struct PendingWake(Arc<WalShared>);
 
 impl Drop for PendingWake {
     fn drop(&mut self) {
-        let mut state = lock(&self.0.state);
+        let mut state = self.0.state.lock();
         state.is_wake_pending = false;
         Wake::Now.appender(&self.0, state);
     }

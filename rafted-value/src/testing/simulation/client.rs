@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 
 use super::checker::Checker;
 use super::clock::VirtualClock;

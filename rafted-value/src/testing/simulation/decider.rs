@@ -11,7 +11,7 @@
 //! recognize the state that the decider saw. Two rules then replace the comparison of names. The leader may decide only
 //! while no other command is in flight. And its decision is valid only in the term in which it was made.
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 
 use super::checker::Observer;
 use super::plant::Plant;

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use checked_locks::pauses::random;
+use checked_locks::runs::{Timers, run_seeds};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -22,8 +24,6 @@ use super::node::{End, Node, SharedEnvironment};
 use super::plant::Plant;
 use crate::config::GroupConfig;
 use crate::runtime::Scope;
-use crate::sync::pauses::random;
-use crate::sync::runs::{Timers, run_seeds};
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 /// The names of the clients. A client with the name of a node runs on that node.

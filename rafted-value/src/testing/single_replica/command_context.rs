@@ -2,7 +2,7 @@
 //! group's clock, which the leader writes into the log with each command. The *hook* is a callback that the leader
 //! calls after it has applied a command.
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 
 use super::*;
 use crate::sessions::encoding::encode_command;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 
 use super::value::{Counters, Order, Read};
 use crate::config::GroupConfig;

@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 
 use crate::value::decider::{Candidate, Decider, Decision, Round};
 use crate::value::table::{Table, Tidied};

@@ -11,8 +11,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use checked_locks::Mutex;
+
 use super::Decision;
-use crate::sync::Mutex;
 use crate::value::hook::ReadValue;
 
 /// The decisions of a round so far.

@@ -11,8 +11,8 @@
 use std::mem::replace;
 use std::ops::Bound::{Excluded, Unbounded};
 
+use checked_locks::{Mutex, MutexGuard};
 use imbl::OrdMap;
-use parking_lot::{Mutex, MutexGuard};
 
 use super::Shared;
 

@@ -10,7 +10,7 @@ use std::any::TypeId;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use parking_lot::RwLock;
+use checked_locks::RwLock;
 use raft_kv::fingerprint;
 use rafted_value::{UpgradeError, Wire, WireError, decode, encode_to_vec};
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use raft_kv::{BeingRead, KeyedValue, Kv, Shard, run_blocking};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, timeout};

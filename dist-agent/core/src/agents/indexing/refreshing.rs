@@ -9,7 +9,7 @@ use std::io::{self, Read as _};
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use raft_fleet::{Fleet, FleetBuilder};
 use rafted_value::Gate;
 use tokio::time::{Instant, sleep};

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use checked_locks::Mutex;
 use dist_agent_api::RefusalReason;
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{Quotas, RENEWAL_TIMEOUT, unexpected};

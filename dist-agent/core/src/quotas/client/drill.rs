@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use raft_fleet::Group;
 use raft_kv::Kv;
 use tokio::time::Instant;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use rafted_value::LogTime;
 
 use crate::config::{AgentsConfig, DEFAULT_SINK_BACKLOG_BYTES};

@@ -16,7 +16,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use parking_lot::{Mutex, RwLock};
+use checked_locks::{Mutex, RwLock};
 
 use super::retirements::{read_file, write_file};
 

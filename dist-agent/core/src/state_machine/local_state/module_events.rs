@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use rafted_value::LogTime;
 
 /// The latest log time of one kind of event, for each module.

@@ -1,7 +1,7 @@
 //! A queue of reports about new *effects*: messages that agents send to other agents or to external systems. This
 //! node's replicas add the reports. The delivery task takes them, and carries the effects out.
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use tokio::sync::Notify;
 
 /// The maximum number of reports that wait for the task. Further reports are dropped. The task still finds the

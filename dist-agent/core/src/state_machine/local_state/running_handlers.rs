@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 
 /// A handler counts as slow once it has run for longer than this.
 const SLOW: Duration = Duration::from_secs(1);

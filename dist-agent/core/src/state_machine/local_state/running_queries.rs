@@ -17,7 +17,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex};
+use checked_locks::{Condvar, Mutex};
 use tokio::time::Instant;
 
 use crate::caller::Caller;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use axum::extract::{FromRequestParts, OptionalFromRequestParts, Request};
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
+use checked_locks::Mutex;
 use dist_agent_api::Code;
 use dist_agent_core::caller::Caller;
 use dist_agent_core::node_support::http_error::ApiError;
-use parking_lot::Mutex;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit};
 
 use super::Admission;

@@ -4,9 +4,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use axum::http::{HeaderMap, Version};
+use checked_locks::Mutex;
 use dist_agent_api::RefusalReason;
 use dist_agent_core::node_support::http_error::ApiError;
-use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 

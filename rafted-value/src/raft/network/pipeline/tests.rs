@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use checked_locks::Mutex;
 use futures_util::FutureExt;
 use futures_util::stream::BoxStream;
-use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::*;

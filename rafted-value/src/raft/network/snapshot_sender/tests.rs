@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 
-use parking_lot::Mutex;
+use checked_locks::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 
 use super::*;

@@ -18,7 +18,7 @@ struct Writers {
 
 impl Writers {
     fn write(&self, writer: u64) {
-        let mut next = lock(&self.next);
+        let mut next = self.next.lock();
         // Each group has only one writer, as in production, where a single task (the Raft core) appends all entries of
         // a replica.
         let turn = next.values().sum::<u64>();
@@ -27,14 +27,14 @@ impl Writers {
         let reported = self.reported.clone();
         let done = Box::new(move |result: io::Result<()>| {
             result.unwrap();
-            lock(&reported).push(writer);
+            reported.lock().push(writer);
         });
         self.wal.append(group, vec![entry(1, *index, &[7; 64])], done);
         *index += 1;
     }
 
     fn write_again(&self) {
-        let reported = std::mem::take(&mut *lock(&self.reported));
+        let reported = std::mem::take(&mut *self.reported.lock());
         reported.into_iter().for_each(|writer| self.write(writer));
     }
 }
@@ -64,7 +64,7 @@ fn check_syncs(coming_first: &[u64]) {
         let late: Arc<Mutex<Vec<u64>>> = Arc::new(Mutex::new((first..WRITERS).collect()));
         let during = writers.clone();
         disk.during_sync(move || {
-            std::mem::take(&mut *lock(&late)).into_iter().for_each(|writer| during.write(writer));
+            std::mem::take(&mut *late.lock()).into_iter().for_each(|writer| during.write(writer));
             during.write_again();
         });
         let before = wal.stats();

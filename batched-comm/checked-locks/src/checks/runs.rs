@@ -23,10 +23,11 @@ const WORKER_THREADS: usize = 3;
 const MAX_POLLS: u64 = 4;
 
 /// A test. Its argument is the seed.
-pub(crate) type Scenario = fn(u64) -> Pin<Box<dyn Future<Output = ()>>>;
+pub type Scenario = fn(u64) -> Pin<Box<dyn Future<Output = ()>>>;
 
+/// The behaviour of timers during a run.
 #[derive(Clone, Copy)]
-pub(crate) enum Timers {
+pub enum Timers {
     /// Timers work as usual, and spawned tasks run on several threads.
     Running,
     /// Timers never fire, so that no timeout or retry can hide a lost wake-up. All spawned tasks share one thread. Use
@@ -35,7 +36,7 @@ pub(crate) enum Timers {
 }
 
 /// Runs `scenario` with the seeds `0..default_seeds`, or with those that the environment variables select.
-pub(crate) fn run_seeds(default_seeds: u64, timers: Timers, scenario: Scenario) {
+pub fn run_seeds(default_seeds: u64, timers: Timers, scenario: Scenario) {
     let variable = |name| Some(std::env::var(name).ok()?.parse().unwrap_or_else(|_| panic!("{name} must be a number")));
     let first: u64 = variable("THREAD_FIRST_SEED").unwrap_or(0);
     for seed in first..first + variable("THREAD_SEEDS").unwrap_or(default_seeds) {
@@ -46,7 +47,7 @@ pub(crate) fn run_seeds(default_seeds: u64, timers: Timers, scenario: Scenario) 
 }
 
 /// Runs `scenario` once. Returns an error if it panics or hangs.
-pub(crate) fn run(seed: u64, timers: Timers, scenario: Scenario) -> Result<(), String> {
+pub fn run(seed: u64, timers: Timers, scenario: Scenario) -> Result<(), String> {
     let mut builder = match timers {
         Timers::Running => Builder::new_multi_thread(),
         Timers::Stopped => Builder::new_current_thread(),
@@ -56,7 +57,7 @@ pub(crate) fn run(seed: u64, timers: Timers, scenario: Scenario) -> Result<(), S
     builder.start_paused(matches!(timers, Timers::Stopped)).worker_threads(WORKER_THREADS).enable_all();
     let threads = AtomicU64::new(0);
     builder.on_thread_start(move || seed_this_thread((seed, threads.fetch_add(1, Ordering::Relaxed))));
-    let runtime = builder.on_thread_unpark(pause).build().unwrap();
+    let runtime = builder.on_thread_unpark(pause).build().map_err(|error| error.to_string())?;
     let (done, ended) = mpsc::channel();
     std::thread::spawn(move || {
         seed_this_thread(seed);
@@ -70,7 +71,7 @@ pub(crate) fn run(seed: u64, timers: Timers, scenario: Scenario) -> Result<(), S
 
 /// Starts `future` on a thread of its own. Await the returned value to get the output of `future`. If `future` panics,
 /// the awaiting task panics, too.
-pub(crate) fn on_thread<T: Send + 'static>(
+pub fn on_thread<T: Send + 'static>(
     future: impl Future<Output = T> + Send + 'static,
 ) -> Pin<Box<dyn Future<Output = T> + Send>> {
     start_thread(Box::pin(future))
@@ -85,7 +86,7 @@ fn start_thread<T: Send + 'static>(
 }
 
 /// Polls `future` a few times, and at least once. If it is not ready by then, drops it and returns `None`.
-pub(crate) async fn or_cancel<F: Future>(future: F) -> Option<F::Output> {
+pub async fn or_cancel<F: Future>(future: F) -> Option<F::Output> {
     let mut future = pin!(future);
     for _ in 0..=random(MAX_POLLS) {
         if let Poll::Ready(output) = poll_fn(|context| Poll::Ready(future.as_mut().poll(context))).await {

@@ -9,6 +9,7 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::panic::Location;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 /// The maximum length of a short pause, in microseconds. Most pauses are short. That is long enough to wake another
@@ -26,12 +27,16 @@ struct SeededThread {
     visits: HashMap<&'static Location<'static>, u64>,
 }
 
+/// Whether any thread has a seed. In most tests none has, and this flag keeps their locks fast.
+static IS_ANY_SEEDED: AtomicBool = AtomicBool::new(false);
+
 thread_local! {
     static THREAD: RefCell<Option<SeededThread>> = const { RefCell::new(None) };
 }
 
 /// Makes the calling thread pause from now on. Does nothing if the thread already has a seed.
-pub(crate) fn seed_this_thread(seed: impl Hash) {
+pub fn seed_this_thread(seed: impl Hash) {
+    IS_ANY_SEEDED.store(true, Relaxed);
     let mut random = DefaultHasher::new();
     seed.hash(&mut random);
     THREAD.with_borrow_mut(|thread| {
@@ -40,12 +45,12 @@ pub(crate) fn seed_this_thread(seed: impl Hash) {
 }
 
 /// Whether the calling thread pauses at random.
-pub(crate) fn has_seed() -> bool {
+pub fn has_seed() -> bool {
     THREAD.with_borrow(Option::is_some)
 }
 
 /// Returns a random number below `limit`. The calling thread must have a seed.
-pub(crate) fn random(limit: u64) -> u64 {
+pub fn random(limit: u64) -> u64 {
     THREAD.with_borrow_mut(|thread| {
         let random = &mut thread.as_mut().expect("only the threads of `runs.rs` have a seed").random;
         let number = random.finish();
@@ -56,11 +61,14 @@ pub(crate) fn random(limit: u64) -> u64 {
 
 /// May pause the calling thread.
 #[track_caller]
-pub(crate) fn pause() {
+pub fn pause() {
     pause_at(Location::caller());
 }
 
 pub(super) fn pause_at(place: &'static Location<'static>) {
+    if !IS_ANY_SEEDED.load(Relaxed) {
+        return;
+    }
     // `try_with` fails while the thread is ending.
     let visits = THREAD.try_with(|thread| {
         Some(*thread.borrow_mut().as_mut()?.visits.entry(place).and_modify(|visits| *visits += 1).or_default())

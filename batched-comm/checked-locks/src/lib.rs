@@ -1,0 +1,13 @@
+#![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
+
+mod published;
+#[cfg(feature = "test-checks")]
+mod checks;
+#[cfg(not(feature = "test-checks"))]
+mod plain;
+
+#[cfg(feature = "test-checks")]
+pub use checks::*;
+#[cfg(not(feature = "test-checks"))]
+pub use plain::*;
+pub use published::{Closed, Published, Subscription, guarded};
