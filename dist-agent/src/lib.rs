@@ -88,17 +88,9 @@ pub mod errors {
     pub use rafted_value::{UpgradeError, WireError};
 }
 
-// Only other crates of this repository, and the code that the macros generate, use these items.
+// Only the code that the macros generate uses these items.
 #[doc(hidden)]
-pub use dist_agent_core::error::MAX_CLIENT_BYTES;
-#[doc(hidden)]
-pub use dist_agent_core::id::{MAX_KEY_BYTES, MAX_NAME_BYTES, check_name};
-#[doc(hidden)]
-pub use dist_agent_core::state_machine::registry::Registry;
-#[doc(hidden)]
-pub use dist_agent_core::stored::message::AGENTS_KEYSPACE;
-#[doc(hidden)]
-pub use dist_agent_core::{dist_agent_macros, generated};
+pub use dist_agent_core::generated;
 #[doc(hidden)]
 pub use rafted_value;
 #[cfg(feature = "node")]

@@ -146,7 +146,7 @@ async fn clients_and_nodes_together_fill_a_quota_exactly_while_shards_split() {
         assert_eq!(activate(agents, &format!("first-{number}")).await, Ok(1));
     }
     let split = Policy::new().with_shards(4..=4).and_then(|policy| policy.with_replicas(1)).unwrap();
-    nodes[0].kv.set_policy(dist_agent::AGENTS_KEYSPACE, split).await.unwrap();
+    nodes[0].kv.set_policy(dist_agent_core::stored::message::AGENTS_KEYSPACE, split).await.unwrap();
     let all = [&clients[0], &clients[1], &nodes[0].agents];
     let activations = (0..2 * LIMIT).map(|number| {
         let agents = all[number as usize % 3];

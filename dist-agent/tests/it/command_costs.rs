@@ -4,8 +4,9 @@
 
 use std::time::Duration;
 
+use dist_agent::Agents;
 use dist_agent::modules::{Counter, CounterCommand};
-use dist_agent::{AGENTS_KEYSPACE, Agents};
+use dist_agent_core::stored::message::AGENTS_KEYSPACE;
 use raft_kv::Policy;
 use serde_json::json;
 

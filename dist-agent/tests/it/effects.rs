@@ -12,8 +12,9 @@ use std::time::Duration;
 
 use dist_agent::{
     Agent, AgentError, AgentHook, AgentId, Change, Delivery, Effect, NotDelivered, OnTick, Outcome, QuotaLimits, Rate,
-    Registry, Sink, messages,
+    Sink, messages,
 };
+use dist_agent_core::state_machine::registry::Registry;
 use parking_lot::Mutex;
 
 use crate::in_process::{Node, Site, eventually, stop_all};

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use dist_agent::raft_fleet::info::GroupState;
 use dist_agent::{
-    Agent, AgentError, AgentHandle, AgentId, Agents, Delivery, Effect, NotDelivered, OnTick, Outcome, Registry, Sink,
-    messages,
+    Agent, AgentError, AgentHandle, AgentId, Agents, Delivery, Effect, NotDelivered, OnTick, Outcome, Sink, messages,
 };
+use dist_agent_core::state_machine::registry::Registry;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};

@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use dist_agent::requests::IdempotencyKey;
-use dist_agent::{Agent, AgentError, AgentHandle, AgentHook, AgentId, Change, Outcome, Registry};
+use dist_agent::{Agent, AgentError, AgentHandle, AgentHook, AgentId, Change, Outcome};
+use dist_agent_core::state_machine::registry::Registry;
 use serde_json::{Value, json};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 

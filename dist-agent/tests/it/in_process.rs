@@ -5,8 +5,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dist_agent::{AGENTS_KEYSPACE, Agent, Agents, AgentsConfig, Registry};
+use dist_agent::{Agent, Agents, AgentsConfig};
 use dist_agent_core::agents::LocalAgents;
+use dist_agent_core::state_machine::registry::Registry;
+use dist_agent_core::stored::message::AGENTS_KEYSPACE;
 use raft_fleet::rafted_value::StoreConfig;
 use raft_kv::{KeyedTypes, Kv, Policy};
 use testkit::fleet::World;

@@ -5,9 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use dist_agent::modules::{Json, Topic, TopicCommand};
-use dist_agent::{
-    AGENTS_KEYSPACE, Agent, AgentError, AgentHandle, AgentId, Listener, Outcome, Position, Received, Tells, messages,
-};
+use dist_agent::{Agent, AgentError, AgentHandle, AgentId, Listener, Outcome, Position, Received, Tells, messages};
+use dist_agent_core::stored::message::AGENTS_KEYSPACE;
 use futures_util::future::try_join_all;
 use raft_kv::Policy;
 

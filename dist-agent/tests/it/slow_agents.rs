@@ -3,7 +3,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use dist_agent::{AGENTS_KEYSPACE, Agent, AgentError, AgentId, Effect, OnTick, Outcome, messages};
+use dist_agent::{Agent, AgentError, AgentId, Effect, OnTick, Outcome, messages};
+use dist_agent_core::stored::message::AGENTS_KEYSPACE;
 use raft_fleet::info::GroupState;
 use tokio::time::Instant;
 

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use dist_agent::{
-    Agent, AgentHandle, AgentId, Caller, Delivery, Effect, Moment, NotDelivered, Outcome, Registry, SinkAnswer,
-    messages,
+    Agent, AgentHandle, AgentId, Caller, Delivery, Effect, Moment, NotDelivered, Outcome, SinkAnswer, messages,
 };
 use dist_agent_core::agents::{Inspector, Outboxes, Restorer, Saver};
+use dist_agent_core::state_machine::registry::Registry;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 

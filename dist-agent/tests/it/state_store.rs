@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use dist_agent::AgentStateStore;
 use dist_agent::fleet_workers::errors::StateStoreError;
 use dist_agent::fleet_workers::saving::{MAX_SAVED_BYTES, Saved, StateStore};
 use dist_agent::wire::encode;
-use dist_agent::{AgentStateStore, Registry};
+use dist_agent_core::state_machine::registry::Registry;
 
 use crate::in_process::{Node, Site, stop_all};
 

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use dist_agent::errors::UpgradeError;
-use dist_agent::{AGENTS_KEYSPACE, Agent, AgentError, AgentId, Outcome, messages};
+use dist_agent::{Agent, AgentError, AgentId, Outcome, messages};
+use dist_agent_core::stored::message::AGENTS_KEYSPACE;
 use raft_kv::Policy;
 use rafted_value::{decode, encode};
 

@@ -299,15 +299,13 @@ impl Client {
         client.cancel_when(self.is_cancelled).with_token(self.token.clone())
     }
 
-    /// Sends this bearer token with each request.
-    #[doc(hidden)]
+    /// Sends this bearer token with each request. With `None`, the client sends no token.
     #[must_use]
     pub fn with_token(self, token: Option<String>) -> Client {
         Client { token, ..self }
     }
 
-    /// Returns the token that was given to `with_token`.
-    #[doc(hidden)]
+    /// Returns the token that was given to [`Self::with_token`].
     pub fn token(&self) -> Option<&str> {
         self.token.as_deref()
     }

@@ -1,8 +1,9 @@
 //! Tests the lines that an export writes for agents in Rust.
 
-use dist_agent::{AgentId, Agents, LogTime, Registry};
+use dist_agent::{AgentId, Agents, LogTime};
 use dist_agent_core::agents::saved_json::Exporter;
 use dist_agent_core::selecting::columns::Kind;
+use dist_agent_core::state_machine::registry::Registry;
 
 use super::retiring::save_large;
 use super::versions::{counted, diary};

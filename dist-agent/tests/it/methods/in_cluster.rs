@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use dist_agent::{AGENTS_KEYSPACE, Agents};
+use dist_agent::Agents;
+use dist_agent_core::stored::message::AGENTS_KEYSPACE;
 use dist_agent_core::stored::message::AgentCell;
 use futures_util::future::join_all;
 

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use dist_agent::errors::{ErrorCode, UpgradeError};
 use dist_agent::requests::IdempotencyKey;
-use dist_agent::{Agent, AgentError, AgentId, Agents, AgentsConfig, Outcome, Registry};
+use dist_agent::{Agent, AgentError, AgentId, Agents, AgentsConfig, Outcome};
 use dist_agent_api::bodies::{Conversion, Convert};
 use dist_agent_core::agents::saved_versions::check_conversions;
 use dist_agent_core::agents::{Conversions, Histories, Inspector, Restorer, Saver};
+use dist_agent_core::state_machine::registry::Registry;
 use raft_kv::{KeyedTypes, RowBatch};
 use testkit::fleet::World;
 

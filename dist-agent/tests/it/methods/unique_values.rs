@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use dist_agent::Agents;
 use dist_agent::errors::ErrorCode;
-use dist_agent::{AGENTS_KEYSPACE, Agents, Registry};
+use dist_agent_core::state_machine::registry::Registry;
+use dist_agent_core::stored::message::AGENTS_KEYSPACE;
 use futures_util::StreamExt as _;
 use futures_util::future::join;
 use futures_util::stream::FuturesUnordered;

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use dist_agent::errors::ErrorCode;
 use dist_agent::testing::TestAgents;
-use dist_agent::{Agents, Effect, Registry};
+use dist_agent::{Agents, Effect};
 use dist_agent_core::agents::saved_versions::check_conversions;
 use dist_agent_core::agents::{Inspector, LocalAgents};
+use dist_agent_core::state_machine::registry::Registry;
 
 use super::retiring::save_large;
 use crate::decided::lead;

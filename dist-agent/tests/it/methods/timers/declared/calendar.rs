@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use dist_agent::testing::TestAgents;
-use dist_agent::{AgentId, Agents, LogTime, Registry};
+use dist_agent::{AgentId, Agents, LogTime};
 use dist_agent_core::agents::{Histories, Restorer, Saver};
+use dist_agent_core::state_machine::registry::Registry;
 use tokio::time::sleep;
 
 use super::{Jobs, SECOND, rung};
