@@ -8,6 +8,7 @@ mod modules;
 mod readability;
 mod released;
 mod rules;
+mod seams;
 
 mod pure_files;
 mod source;
@@ -67,6 +68,7 @@ pub fn check(root: &Path) -> io::Result<Vec<Violation>> {
 fn check_sources(sources: &[Source], pure: &[(&str, &[&str])]) -> Vec<Violation> {
     let mut violations = rules::check(sources, pure);
     violations.extend(modules::check(sources));
+    violations.extend(seams::check(sources));
     violations.extend(sources.iter().flat_map(released::check));
     violations.extend(sources.iter().flat_map(readability::check));
     violations.sort();
