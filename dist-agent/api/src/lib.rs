@@ -16,6 +16,7 @@ mod command_name;
 pub mod headers;
 #[cfg(feature = "time")]
 pub mod time;
+mod hex;
 mod location;
 pub mod conversion;
 mod refusal;
@@ -23,6 +24,7 @@ mod code;
 mod role;
 mod uptime;
 
+pub use crate::hex::{from_hex, to_hex};
 pub use crate::location::{Location, without_secrets};
 pub use crate::{code::Code, refusal::RefusalReason, role::Role, uptime::uptime};
 #[cfg(feature = "json")]

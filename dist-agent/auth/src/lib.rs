@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 use std::sync::Arc;
 
-use dist_agent_api::{MIN_TOKEN_BYTES, Role};
+use dist_agent_api::{MIN_TOKEN_BYTES, Role, from_hex};
 use dist_agent_core::id::check_name;
 use dist_agent_core::node_support::text_file::FileError;
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
@@ -213,12 +213,6 @@ fn hash(token: &[u8]) -> TokenHash {
     let mut hash = [0; SHA256_OUTPUT_LEN];
     hash.copy_from_slice(digest(&SHA256, token).as_ref());
     hash
-}
-
-/// Decodes pairs of hexadecimal digits. Returns `None` for any other text.
-pub fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digit = |at: usize| char::from(*text.as_bytes().get(at)?).to_digit(16);
-    (0..text.len()).step_by(2).map(|at| u8::try_from(digit(at)? * 16 + digit(at + 1)?).ok()).collect()
 }
 
 #[derive(Deserialize)]

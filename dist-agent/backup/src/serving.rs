@@ -62,12 +62,11 @@ impl KeyPosition {
 
 /// Encodes a position for a header or a URL.
 fn encoded(position: &impl Serialize) -> Result<String, ApiError> {
-    Ok(to_json(position)?.iter().map(|byte| format!("{byte:02x}")).collect())
+    to_json(position).map(dist_agent_api::to_hex)
 }
 
 fn decoded<T: DeserializeOwned>(text: String) -> Result<T, ApiError> {
-    let bytes = (0..text.len()).step_by(2).map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok());
-    let json = bytes.collect::<Option<Vec<u8>>>();
+    let json = dist_agent_api::from_hex(&text);
     json.and_then(|json| serde_json::from_slice(&json).ok()).ok_or_else(ApiError::wrong_cursor)
 }
 

@@ -110,7 +110,7 @@ pub fn layers(chain: &[Manifest]) -> Vec<Layer> {
 }
 
 pub(super) fn checksum(text: &str) -> String {
-    digest(&SHA256, text.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    dist_agent_api::to_hex(digest(&SHA256, text.as_bytes()))
 }
 
 /// A cluster's id, and the numbers that change with a recovery or restore.

@@ -97,7 +97,7 @@ pub(super) fn check(path: &Path, file: &File, quota: &str) -> Result<Contents, C
             "nothing was sent, because {at_least}{lines} malformed: each line must look like {EXAMPLE}"
         )));
     }
-    Ok(Contents { commands, digest: hash.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect() })
+    Ok(Contents { commands, digest: dist_agent_api::to_hex(hash.finish()) })
 }
 
 /// Prints why a line has failed. Control characters are replaced, because the reason may quote the line.

@@ -14,7 +14,7 @@ use dist_agent_api::bodies::{MAX_BODY_BYTES, MAX_PAGE, PageQuery};
 use dist_agent_api::headers::{HIGHEST_MAX_AGE, Header};
 use dist_agent_api::time::read_time;
 use dist_agent_api::{Code, Role};
-use dist_agent_auth::{Action, User, from_hex};
+use dist_agent_auth::{Action, User};
 use dist_agent_core::caller::Caller;
 use dist_agent_core::config::DEFAULT_TIMEOUT;
 use dist_agent_core::error::IdempotencyKey;
@@ -365,7 +365,7 @@ impl Page {
     /// Decodes the cursor: returns the name of the last row of the previous page.
     pub(crate) fn after(&self) -> Result<Option<String>, ApiError> {
         let Some(cursor) = &self.0.cursor else { return Ok(None) };
-        let name = from_hex(cursor).and_then(|bytes| String::from_utf8(bytes).ok());
+        let name = dist_agent_api::from_hex(cursor).and_then(|bytes| String::from_utf8(bytes).ok());
         name.map(Some).ok_or_else(ApiError::wrong_cursor)
     }
 
@@ -386,7 +386,7 @@ impl Page {
 /// Returns the cursor of the page that follows the row named `last`. The cursor is hexadecimal, so it needs no URL
 /// encoding.
 pub(crate) fn cursor(last: &str) -> String {
-    last.bytes().map(|byte| format!("{byte:02x}")).collect()
+    dist_agent_api::to_hex(last)
 }
 
 #[cfg(test)]
