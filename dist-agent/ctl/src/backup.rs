@@ -4,7 +4,6 @@ pub(crate) mod report;
 mod progress;
 
 use std::fs::{self, File, OpenOptions};
-use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufWriter, IntoInnerError, IsTerminal as _};
 use std::path::{Path, PathBuf};
 
@@ -122,7 +121,7 @@ fn resolve_links(file: &Path) -> PathBuf {
 /// Writes the backup to a temporary file, and then renames it to `file`. So `file` never contains a partial backup.
 fn replace(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<Saved, Error> {
     // Two backups to the same file must not share the temporary file. In containers, they may have the same process id.
-    let partial = with_suffix(file, &format!(".{:08x}.partial", RandomState::new().hash_one(()) as u32));
+    let partial = with_suffix(file, &format!(".{:08x}.partial", dist_agent_dev::random::number() as u32));
     let failed = |error: io::Error| file_error(&partial, &error);
     let unfinished = partial.clone();
     signals::before_end(move || drop(fs::remove_file(unfinished))).map_err(failed)?;

@@ -2,7 +2,6 @@
 //! and a plan's keys.
 
 use std::collections::HashSet;
-use std::hash::{BuildHasher as _, RandomState};
 use std::ops::Bound;
 
 use dist_agent_api::Code;
@@ -22,7 +21,7 @@ pub(super) fn run(client: &Client, args: &FindArgs, output: Output) -> Result<()
     // JSON has line breaks only between its tokens.
     let command = command.map(|json| String::from_utf8_lossy(&json).replace(['\r', '\n'], " "));
     let mut planned = HashSet::new();
-    let fix = format!("fix-{:016x}", RandomState::new().hash_one(0));
+    let fix = format!("fix-{:016x}", dist_agent_dev::random::number());
     exit_when_pipe_closes();
     client.reach_in_time()?;
     if !args.by.is_empty() || !args.of.is_empty() {

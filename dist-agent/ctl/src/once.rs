@@ -8,7 +8,6 @@
 //! With one name per process, each run of `ctl` would add a record to the agent.
 
 use std::cell::Cell;
-use std::hash::{BuildHasher as _, RandomState};
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -73,7 +72,7 @@ fn own_key() -> IdempotencyKey {
 
 /// Creates a key with a random client name that no other process uses.
 fn new_key() -> IdempotencyKey {
-    let name = format!("_ctl-{:016x}", RandomState::new().hash_one(0));
+    let name = format!("_ctl-{:016x}", dist_agent_dev::random::number());
     // The name has only valid characters, so this cannot fail.
     IdempotencyKey::new(&name, 1).unwrap_or_else(|error| unreachable!("{error}"))
 }

@@ -319,7 +319,7 @@ fn concurrently<T: Sync, A: Send>(
 }
 
 fn agents(count: u64) -> String {
-    format!("{count} agent{}", if count == 1 { "" } else { "s" })
+    crate::load::counted(count, "agent", "agents")
 }
 
 fn nothing_rewound(reason: &str) -> CtlError {

@@ -9,18 +9,25 @@ const REDRAW_AFTER: Duration = Duration::from_millis(200);
 const MAX_CHARS: usize = 79;
 
 pub(crate) struct StatusLine {
-    pub(crate) is_shown: bool,
+    is_shown: bool,
+    printed: Instant,
     /// When the line was drawn, and its length. `None` if the line is not on the screen.
     drawn: Option<(Instant, usize)>,
 }
 
 impl StatusLine {
     pub(crate) fn new() -> Self {
-        Self { is_shown: std::io::stderr().is_terminal(), drawn: None }
+        Self { is_shown: std::io::stderr().is_terminal(), printed: Instant::now(), drawn: None }
     }
 
     pub(crate) fn is_due(&self) -> bool {
         self.is_shown && self.drawn.is_none_or(|(at, _)| at.elapsed() >= REDRAW_AFTER)
+    }
+
+    /// Returns `true` once per `interval` if there is no terminal. The caller then prints a plain line.
+    pub(crate) fn takes_plain_line(&mut self, interval: Duration) -> bool {
+        let is_due = !self.is_shown && self.printed.elapsed() >= interval;
+        is_due.then(|| self.printed = Instant::now()).is_some()
     }
 
     pub(crate) fn draw(&mut self, text: &str) {

@@ -21,7 +21,6 @@ pub(crate) struct Progress {
     what: &'static str,
     line: StatusLine,
     began: Instant,
-    printed_at: Instant,
     bytes: u64,
     /// The size of the file that is read. It is unknown while a backup is written.
     total_bytes: Option<u64>,
@@ -35,7 +34,7 @@ pub(crate) struct Progress {
 impl Progress {
     pub(crate) fn new(what: &'static str) -> Self {
         let (line, began, counts) = (StatusLine::new(), Instant::now(), Counts::default());
-        Self { what, line, began, printed_at: began, bytes: 0, total_bytes: None, hash: 0, counts, rows: 0 }
+        Self { what, line, began, bytes: 0, total_bytes: None, hash: 0, counts, rows: 0 }
     }
 
     /// Shows the passes of a restore.
@@ -49,9 +48,8 @@ impl Progress {
         self.count(block, bytes);
         if self.line.is_due() {
             self.line.draw(&self.bar_text(self.began.elapsed()));
-        } else if !self.line.is_shown && self.printed_at.elapsed() >= LINE_INTERVAL {
+        } else if self.line.takes_plain_line(LINE_INTERVAL) {
             eprintln!("{}", self.line_after(block));
-            self.printed_at = Instant::now();
         }
     }
 

@@ -1,6 +1,5 @@
 //! The progress bar of `ctl load`. It is drawn on standard error. Without a terminal, it is a line now and then.
 
-use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use crate::status_line::{StatusLine, bar};
@@ -17,21 +16,18 @@ pub(super) struct Bar {
     earlier: u64,
     total: u64,
     began: Instant,
-    printed: Instant,
 }
 
 impl Bar {
     pub(super) fn new(earlier: u64, total: u64) -> Self {
-        Self { line: StatusLine::new(), earlier, total, began: Instant::now(), printed: Instant::now() }
+        Self { line: StatusLine::new(), earlier, total, began: Instant::now() }
     }
 
     pub(super) fn draw(&mut self, finished: u64) {
         if self.line.is_due() {
             self.line.draw(&self.text(finished, self.began.elapsed()));
-        } else if !self.line.is_shown && self.printed.elapsed() >= PRINT_AFTER {
-            self.printed = Instant::now();
-            // A closed pipe must not stop the load.
-            let _ = writeln!(std::io::stderr(), "{}", self.text(finished, self.began.elapsed()));
+        } else if self.line.takes_plain_line(PRINT_AFTER) {
+            eprintln!("{}", self.text(finished, self.began.elapsed()));
         }
     }
 

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, ErrorKind, Write as _};
 use std::path::Path;
 
@@ -85,7 +84,7 @@ impl Progress {
     /// Reads the progress of an earlier run. If there was none, begins a new load.
     pub(super) fn read_or_begin(path: &Path, args: &LoadArgs, contents: &Contents) -> Result<Self, FileError> {
         let (quota, digest) = (args.quota.clone(), contents.digest.clone());
-        let name = format!("_load-{:016x}", RandomState::new().hash_one(0));
+        let name = format!("_load-{:016x}", dist_agent_dev::random::number());
         let begin = || Self { name, quota: quota.clone(), digest: digest.clone(), ..Self::default() };
         let bytes = match fs::read(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(begin()),
