@@ -37,10 +37,6 @@ use crate::protocol::{Call, CallKind, Ending, Finished, Host};
 use crate::runner::{Fault, MethodRunner, Runner, Starting};
 use crate::task_api::TaskApi;
 
-/// The default number of runners for methods. Two can answer queries while the third runs commands.
-pub const DEFAULT_RUNNERS: usize = 3;
-/// The default time limit of one call.
-pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The time limit of a query, even if other calls have a longer one. No node waits longer for an answer.
 const MAX_QUERY_TIME: Duration = Duration::from_secs(8);
 /// A call fails once this many runners have died in it.
