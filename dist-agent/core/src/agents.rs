@@ -31,8 +31,8 @@ pub mod delivery;
 mod waiting;
 mod requests;
 pub mod listening;
-pub mod finding;
 mod query_all;
+pub mod finding;
 mod last_backup;
 mod saving;
 pub mod listing;
@@ -107,11 +107,11 @@ pub use self::finding::Searches;
 pub use self::history::Histories;
 pub use self::inspection::Inspector;
 pub use self::query_all::{AnswerPage, AnswerRow, QueryAll};
+pub use self::querying::QueryOptions;
 pub use self::requests::{AgentCommandRequest, AgentEndRequest, AgentEraseRequest, AgentHandle, AgentQueryRequest};
 pub use self::saving::{SavedAt, Saver};
 pub use self::untyped::UntypedAgents;
 pub use self::watch::{AgentUpdate, AgentWatch, TypedWatch};
-pub use self::{query_all::PageRequest, querying::QueryOptions};
 
 /// The pause between attempts to set up a new cluster. The setup creates the quota group and the agents' keyspace (a
 /// sharded key-value map).

@@ -207,27 +207,39 @@ pub fn grouped(groups: &[Group]) -> Result<Counted, ApiError> {
 }
 
 /// Converts one agent's answer to a query, or its error as `caller` may see it.
-pub fn answer_as_json(codec: &dyn Codec, caller: &Caller, answer: Result<Vec<u8>, AgentError>) -> Returned {
+fn answer_as_json(codec: &dyn Codec, caller: &Caller, answer: Result<Vec<u8>, AgentError>) -> Returned {
     let answer = answer.map_err(|error| ApiError::from(error).shown_to(caller))?;
     codec.answer(&answer).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?
 }
 
-/// Writes the JSON of `FoundAgents`. Building that type would allocate, parse and copy each value again.
+/// The `value` in the rows of a page.
+#[derive(Clone, Copy)]
+pub enum Values {
+    /// The rows have no such field, as in `Answers`.
+    Omitted,
+    /// The value in this index, or null without an index, as in `FoundAgents`.
+    Of(Option<JsonIndex>),
+}
+
+/// Writes the JSON of `FoundAgents` or `Answers`. Building those types would allocate, parse and copy each value again.
 pub fn write_page(
     json: &mut Vec<u8>,
-    index: Option<JsonIndex>,
     page: EncodedPage,
+    values: Values,
     codec: &dyn Codec,
     caller: &Caller,
 ) -> Result<(), ApiError> {
     json.extend_from_slice(br#"{"agents":["#);
-    for (position, row) in page.rows.into_iter().enumerate() {
+    for (position, row) in raft_kv::yielding(page.rows).enumerate() {
         json.extend((position > 0).then_some(b','));
         write_after(json, r#"{"key":"#, row.id.key())?;
-        json.extend_from_slice(br#","value":"#);
-        match index {
-            Some(index) => index.write_value(&row.value, json)?,
-            None => json.extend_from_slice(b"null"),
+        match values {
+            Values::Of(Some(index)) => {
+                json.extend_from_slice(br#","value":"#);
+                index.write_value(&row.value, json)?;
+            }
+            Values::Of(None) => json.extend_from_slice(br#","value":null"#),
+            Values::Omitted => {}
         }
         if let Some(fields) = row.fields {
             json.extend_from_slice(br#","fields":"#);

@@ -24,7 +24,7 @@ use dist_agent_core::testing::encoded::EncodedAgents;
 use dist_agent_core::{AgentId, Caller, Failure, Role};
 use dist_agent_json::codec::{Codec, Codecs, Integers};
 use dist_agent_json::indexes::JsonIndex;
-use dist_agent_json::searches::{Searched, grouped, read, write_page};
+use dist_agent_json::searches::{Searched, Values, grouped, read, write_page};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -218,7 +218,13 @@ impl Test {
         let page = self.agents.find_page(&selection, registry.module(module).zip(query.as_deref()))?;
         let mut json = Vec::new();
         // A test gets the text of each failure, whichever caller it plays.
-        write_page(&mut json, index, page, codec, &Caller::Client { name: None, role: dist_agent_api::Role::Admin })?;
+        write_page(
+            &mut json,
+            page,
+            Values::Of(index),
+            codec,
+            &Caller::Client { name: None, role: dist_agent_api::Role::Admin },
+        )?;
         String::from_utf8(json).map_err(failed)
     }
 

@@ -5,6 +5,7 @@
 mod by_fields;
 #[cfg(feature = "node")]
 mod cluster;
+mod answers;
 mod typed;
 #[cfg(feature = "node")]
 pub(crate) mod selected;
@@ -18,8 +19,7 @@ use rafted_value::{Backoff, deadline_in};
 use tokio::time::Instant;
 
 use super::nodes::Nodes;
-use super::query_all::{ROWS_PER_YIELD, read};
-use super::replies::answered;
+use super::replies::{answered, read_row};
 use super::{Agents, Inner, left, other_version, unexpected_answer};
 use crate::error::AgentError;
 use crate::error::cause::Cause;
@@ -35,6 +35,9 @@ pub use self::selection::{
 pub use self::typed::{Finder, Indexed, Search, SearchPages};
 #[cfg(feature = "node")]
 pub use crate::selecting::groups::{FieldValue, Group, Totals};
+
+/// While a page is decoded, other tasks can run after this many rows.
+const ROWS_PER_YIELD: usize = 32;
 
 /// The pauses while an index is incomplete. The first ones are short, because one rewound agent is repaired quickly.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
@@ -85,7 +88,7 @@ impl<'a> Searches<'a> {
                 for hit in hits {
                     let id = AgentId::from_stored(hit.key())?;
                     let value = hit.term().get(size_of::<u64>()..).ok_or_else(unexpected_answer)?.to_vec();
-                    let answer = match query.zip(hit.answer.map(read)) {
+                    let answer = match query.zip(hit.answer.map(read_row)) {
                         None => None,
                         Some((_, Ok(AgentAnswer::UnknownModule))) => {
                             return Err(self.nodes.unknown_module(id.module()));

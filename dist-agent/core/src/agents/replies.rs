@@ -1,6 +1,7 @@
 //! Converts a shard's reply to a command, or its answer to a query, into the result for the caller.
 
 use dist_agent_api::RefusalReason;
+use raft_kv::{KeyAnswer, MAX_SCANNED_ANSWER_BYTES};
 use rafted_value::{Wire, decode};
 
 use super::{malformed, not_found, other_version, read_answer, unexpected_answer};
@@ -68,6 +69,28 @@ pub(crate) fn answered(
         | AgentAnswer::EffectFailures(_)
         | AgentAnswer::UnknownModule => Err(unexpected_answer()),
     }
+}
+
+/// Decodes the shard's result for one agent in a page.
+pub(super) fn read_row(answer: KeyAnswer) -> Result<AgentAnswer, AgentError> {
+    match answer {
+        KeyAnswer::Encoded(bytes) => decode(&bytes).map_err(unreadable),
+        KeyAnswer::Failed(reason) => Err(AgentError::AgentFailed { reason }),
+        KeyAnswer::TooLarge { bytes } => Err(too_large_for_page(bytes)),
+    }
+}
+
+pub(super) fn too_large_for_page(bytes: u64) -> AgentError {
+    AgentError::TooLarge {
+        reason: format!(
+            "the answer has {bytes} bytes, but a page of answers allows at most {MAX_SCANNED_ANSWER_BYTES} for each \
+             agent: query this agent alone"
+        ),
+    }
+}
+
+pub(super) fn unreadable(error: impl std::fmt::Display) -> AgentError {
+    AgentError::AgentFailed { reason: format!("its answer cannot be read: {error}") }
 }
 
 /// The part of an agent's answers that a watch, or a query of all agents, returns.

@@ -8,7 +8,6 @@ pub(super) mod history;
 pub(super) mod indexes;
 mod inspecting;
 mod listening;
-mod query_all;
 mod watching;
 
 use std::sync::Arc;
@@ -37,9 +36,9 @@ use super::request::{AgentPath, ApiCaller, ApiPath, ApiQuery, MaxAge, Options, P
 use crate::node::http::answer::Answer;
 
 pub(super) use self::batch::commands;
+pub(super) use self::indexes::query_all;
 pub(super) use self::inspecting::{inspect, rows};
 pub(super) use self::listening::listen;
-pub(super) use self::query_all::query_all;
 pub(super) use self::watching::watch;
 
 pub(super) async fn command(

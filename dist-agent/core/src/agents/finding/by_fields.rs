@@ -8,7 +8,7 @@ use crate::agent::Agent;
 use crate::agent::indexes::Index;
 use crate::agent::methods::Methods;
 use crate::agent::module::module_of;
-use crate::agents::query_all::unreadable;
+use crate::agents::replies::unreadable;
 use crate::agents::{Searches, unexpected_answer};
 use crate::error::AgentError;
 use crate::selecting::groups::Group;

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::selected::{Examined, Round, Run, Shards};
 use super::selection::{EncodedPage, EncodedQuery, Selection};
-use crate::agents::query_all::read;
+use crate::agents::replies::read_row;
 use crate::agents::{Searches, left, unexpected_answer};
 use crate::error::AgentError;
 use crate::id::AgentId;
@@ -78,7 +78,7 @@ impl Cluster<'_> {
         let examined = |hit: raft_kv::Hit| {
             let value = hit.term().get(size_of::<u64>()..).ok_or_else(unexpected_answer)?.to_vec();
             let (id, position) = (AgentId::from_stored(hit.key())?, hit.position().to_vec());
-            Ok(Examined { id, position, value, answer: read(hit.answer.ok_or_else(unexpected_answer)?) })
+            Ok(Examined { id, position, value, answer: read_row(hit.answer.ok_or_else(unexpected_answer)?) })
         };
         Ok((hits.into_iter().map(examined).collect::<Result<_, AgentError>>()?, next))
     }
@@ -98,7 +98,7 @@ impl Cluster<'_> {
         let after_key = |key: &str| [&[AFTER_KEY], key.strip_prefix(&prefix).unwrap_or(key).as_bytes()].concat();
         let examined = |(key, answer): (String, _)| {
             let id = AgentId::from_stored(&key)?;
-            Ok(Examined { id, position: after_key(&key), value: Vec::new(), answer: read(answer) })
+            Ok(Examined { id, position: after_key(&key), value: Vec::new(), answer: read_row(answer) })
         };
         let next = next.map(|next| match next {
             PrefixCursor::AtHash(hash) => [&[AT_HASH][..], &hash.0.to_be_bytes()].concat(),

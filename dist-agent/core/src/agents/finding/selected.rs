@@ -10,8 +10,7 @@ use raft_kv::limits::MAX_KEYS_PER_REQUEST;
 use rafted_value::{decode, encode_to_vec};
 
 use super::selection::{EncodedAnswer, EncodedPage, EncodedQuery, FoundPage, FoundRow, Selection};
-use crate::agents::query_all::too_large_for_page;
-use crate::agents::replies::answered;
+use crate::agents::replies::{answered, too_large_for_page};
 use crate::agents::{invalid, other_version, unexpected_answer};
 use crate::caller::Caller;
 use crate::error::AgentError;

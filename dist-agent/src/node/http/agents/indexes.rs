@@ -1,17 +1,19 @@
-//! The routes that search indexes, show how far they are built, and check them.
+//! The routes that search or query all agents, show how far indexes are built, and check them.
 
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::extract::State;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{
-    CheckedIndexes, Counted, CursorQuery, FoundAgents, IndexList, IndexState, PageQuery, WrongEntries,
+    Answers, CheckedIndexes, Counted, CursorQuery, FoundAgents, IndexList, IndexState, PageQuery, WrongEntries,
 };
-use dist_agent_core::agents::Searches;
-use dist_agent_core::agents::finding::FoundRow;
+use dist_agent_core::agent::indexes::Index;
+use dist_agent_core::agent::module::Module;
+use dist_agent_core::agents::finding::{EncodedPage, FoundRow, Selection};
 use dist_agent_core::agents::indexing::{IndexFailure, IndexProgress};
+use dist_agent_core::agents::{Agents, Searches};
 use dist_agent_core::error::AgentError;
 use dist_agent_core::node_support::http_error::ApiError;
-use dist_agent_json::searches::{Searched, grouped, read, write_page};
+use dist_agent_json::searches::{Searched, Values, grouped, read, write_page};
 use raft_kv::run_blocking;
 
 use super::{codec, reason_for};
@@ -43,20 +45,32 @@ pub(in crate::node::http) async fn find(
     let (mut selection, query) = searched.find(read(&options.json(body).await?, from_json)?, options.integers)?;
     selection.limit = Page::new(None, page.limit).limit()?;
     (selection.caller, selection.cursor, selection.timeout) = (caller.clone(), page.cursor, options.timeout());
-    let registered = registry.module(&module);
-    let registered =
-        registered.ok_or_else(|| ApiError::new(Code::UnknownModule, format!("the module {module:?} is not known")))?;
-    let query = Some(registered).zip(query.as_deref());
+    let query = Some(registered(agents, &module)?).zip(query.as_deref());
     let found = Searches::new(agents).find_page(&selection, query).await?;
-    let bytes: usize = found.rows.iter().map(row_bytes).sum();
-    let mut memory = Searches::new(agents).search_memory();
-    memory.hold_page(bytes);
-    let convert = move || {
-        let mut json = Vec::with_capacity(bytes);
-        write_page(&mut json, index, found, &*codec, &caller)?;
-        Answer::<FoundAgents>::written(memory.hold_answer(json))
-    };
-    if bytes <= MAX_INLINE_BYTES { convert() } else { run_blocking(convert).await }
+    let json = page_json(agents, found, move |json, page| write_page(json, page, Values::Of(index), &*codec, &caller));
+    Answer::written(json.await?)
+}
+
+/// Answers with one page of a query of all agents.
+pub(in crate::node::http) async fn query_all(
+    State(shared): State<Shared>,
+    ApiPath((quota, module)): ApiPath<(String, String)>,
+    ApiQuery(page): ApiQuery<Page>,
+    ApiCaller(caller): ApiCaller,
+    options: Options,
+    body: Body,
+) -> Result<Answer<Answers>, ApiError> {
+    let (agents, codec) = (&shared.serving()?.agents, codec(&shared, &module)?);
+    let mut selection = Selection::new(&quota, &module, Index::none());
+    (selection.cursor, selection.limit) = (page.after()?, page.limit()?);
+    let query = codec.query(&options.json(body).await?, options.integers);
+    let query = query
+        .map_err(|error| ApiError::invalid(format!("the body is not a query of the module {module:?}: {error}")))?;
+    (selection.caller, selection.timeout) = (caller.clone(), options.timeout());
+    let mut found = Searches::new(agents).answer_page(&selection, (registered(agents, &module)?, &query[..])).await?;
+    found.next = found.next.as_deref().map(cursor);
+    let json = page_json(agents, found, move |json, page| write_page(json, page, Values::Omitted, &*codec, &caller));
+    Answer::written(json.await?)
 }
 
 /// Answers with one page of a count.
@@ -122,6 +136,27 @@ pub(in crate::node::http) async fn check(
         |IndexFailure { agent, index, reason, .. }| WrongEntries { agent, index, reason: reason_for(&caller, &reason) };
     let wrong = found.wrong.into_iter().map(row).collect();
     Answer::json(&CheckedIndexes { wrong, checked: found.checked, next: found.next.as_deref().map(cursor) })
+}
+
+fn registered(agents: &Agents, module: &str) -> Result<&'static dyn Module, ApiError> {
+    let unknown = || ApiError::new(Code::UnknownModule, format!("the module {module:?} is not known"));
+    agents.registry().module(module).ok_or_else(unknown)
+}
+
+/// Converts a page to JSON. Its memory stays reserved until the client has read it.
+async fn page_json(
+    agents: &Agents,
+    page: EncodedPage,
+    write: impl FnOnce(&mut Vec<u8>, EncodedPage) -> Result<(), ApiError> + Send + 'static,
+) -> Result<Bytes, ApiError> {
+    let bytes: usize = page.rows.iter().map(row_bytes).sum();
+    let mut memory = Searches::new(agents).search_memory();
+    memory.hold_page(bytes);
+    let convert = move || {
+        let mut json = Vec::with_capacity(bytes);
+        write(&mut json, page).map(|()| memory.hold_answer(json))
+    };
+    if bytes <= MAX_INLINE_BYTES { convert() } else { run_blocking(convert).await }
 }
 
 fn row_bytes(row: &EncodedRow) -> usize {
