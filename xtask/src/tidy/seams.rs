@@ -28,7 +28,10 @@ const EXEMPT: [(&str, &str); 2] = [
 /// Returns the violations in all files of the product.
 pub fn check(sources: &[Source]) -> Vec<Violation> {
     let is_product = |source: &&Source| {
-        let is_test = |path: &str| path.split(['/', '.']).any(|part| part == "tests" || part.ends_with("_tests"));
+        let is_test = |path: &str| {
+            let is_test = |part: &str| part.ends_with("tests") || part == "thread_races";
+            path.starts_with("testing/") && source.crate_name() == "rafted-value" || path.split(['/', '.']).any(is_test)
+        };
         source.is_rust() && !source.path.starts_with("xtask/") && source.in_src().is_some_and(|path| !is_test(path))
     };
     let product: Vec<&Source> = sources.iter().filter(is_product).collect();
