@@ -3,7 +3,6 @@
 //! without keys counts, too, because a provider may withdraw its only key.
 
 use std::io::Read as _;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -11,13 +10,14 @@ use std::time::{Duration, SystemTime};
 use axum::http::Uri;
 use dist_agent_api::Location;
 use dist_agent_client::https;
-use dist_agent_core::node_support::text_file;
+use dist_agent_core::node_support::text_file::{self, FileError};
 use jsonwebtoken::Algorithm;
 use raft_kv::run_blocking;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
-use ureq::tls::{PemItem, RootCerts};
+use ureq::Proxy;
+use ureq::tls::Certificate;
 
 use super::hash;
 use super::keys::{Keys, key_set, no_usable_key};
@@ -37,7 +37,7 @@ const MIN_REPORTED_FAILURES: u32 = 3;
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct Source {
     pub(super) uri: Location,
-    /// A file with the authorities that replace the public ones.
+    /// A file with the certificates that replace the public authorities.
     pub(super) ca_file: Option<PathBuf>,
     pub(super) only: Option<Algorithm>,
 }
@@ -74,7 +74,7 @@ impl Source {
         let uri = self.uri.expose().parse::<Uri>().unwrap_or_default();
         let is_allowed = match uri.scheme_str() {
             Some("https") => true,
-            Some("http") => is_loopback(&uri),
+            Some("http") => uri.host().is_some_and(https::is_loopback),
             _ => false,
         };
         if !is_allowed || uri.authority().is_some_and(|authority| authority.as_str().contains('@')) {
@@ -82,16 +82,16 @@ impl Source {
                         copy it from ISSUER/.well-known/openid-configuration"
                 .into());
         }
-        self.ca_file.as_deref().map(authorities).transpose().map(drop)
+        self.roots().map(drop)
     }
 
-    fn fetch(&self) -> Result<String, String> {
-        let roots = self.ca_file.as_deref().map(authorities).transpose()?.unwrap_or(RootCerts::WebPki);
-        // A redirect could lead to a server without TLS.
-        let config = ureq::Agent::config_builder().max_redirects(0).http_status_as_error(false);
-        let config = config.tls_config(https::tls().root_certs(roots).build()).timeout_global(Some(FETCH_TIMEOUT));
-        let is_local = self.uri.expose().parse().is_ok_and(|uri| is_loopback(&uri));
-        let client = ureq::Agent::from(if is_local { config.proxy(None) } else { config }.build());
+    fn roots(&self) -> Result<Option<Vec<Certificate<'static>>>, String> {
+        let read = |path: &Path| https::certificates(&text_file::read(path)?).map_err(|error| FileError::new(path, error));
+        self.ca_file.as_deref().map(read).transpose().map_err(|error| format!("`jwks_ca_file` {error}"))
+    }
+
+    fn fetch(&self, proxy: Option<Proxy>) -> Result<String, String> {
+        let client = https::agent(ureq::Agent::config_builder().timeout_global(Some(FETCH_TIMEOUT)), self.roots()?, proxy);
         let response = client.get(self.uri.expose()).call().map_err(|error| error.to_string())?;
         match response.status() {
             status if status.is_redirection() => return Err(format!("it answers {status}: give the final address")),
@@ -114,7 +114,8 @@ impl Download {
         let name =
             String::from_iter(hash(source.uri.expose().as_bytes())[..16].iter().map(|byte| format!("{byte:02x}")));
         let (copy, fetched) = (folder.map(|folder| folder.join(format!("jwks-{name}.json"))), source.clone());
-        Ok(Self::with(source.clone(), copy, move || fetched.fetch()))
+        let proxy = https::proxy(source.uri.expose(), |name| std::env::var(name).ok(), |text| tracing::warn!("{text}"));
+        Ok(Self::with(source.clone(), copy, move || fetched.fetch(proxy.clone())))
     }
 
     fn with(source: Source, copy: Option<PathBuf>, fetch: impl Fetch) -> Self {
@@ -237,21 +238,6 @@ impl Fetcher {
             Err(error) => tracing::warn!(%error, "cannot store a provider's keys; a restart will need the provider"),
         }
     }
-}
-
-fn is_loopback(uri: &Uri) -> bool {
-    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-    host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
-}
-
-fn authorities(path: &Path) -> Result<RootCerts, String> {
-    let text = text_file::read(path).map_err(|error| format!("`jwks_ca_file` {error}"))?;
-    let certificate = |item| if let Ok(PemItem::Certificate(found)) = item { Some(found) } else { None };
-    let found = Vec::from_iter(ureq::tls::parse_pem(text.as_bytes()).filter_map(certificate));
-    if found.is_empty() {
-        return Err(format!("`jwks_ca_file` {} has no certificate: give a PEM file, such as ca.pem", path.display()));
-    }
-    Ok(RootCerts::new_with_certs(&found))
 }
 
 #[cfg(test)]

@@ -6,10 +6,7 @@ mod folder;
 mod bucket;
 mod identity;
 mod http;
-mod own_roots;
-mod proxy;
 mod environment;
-mod pem;
 mod memory;
 
 use std::path::Path;
@@ -21,7 +18,6 @@ use dist_agent_api::Location;
 use dist_agent_core::node_support::location::slip;
 
 pub use self::memory::Memory;
-pub use self::pem::certificates;
 
 /// The maximum size of an object. Each object is in memory as a whole, so that a request can be repeated.
 pub const MAX_OBJECT_BYTES: usize = 64 << 20;

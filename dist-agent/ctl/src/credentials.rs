@@ -4,15 +4,9 @@
 use std::path::Path;
 
 use dist_agent_api::MIN_TOKEN_BYTES;
-use dist_agent_backup::store::certificates;
-use dist_agent_client::https;
+use dist_agent_client::{Client, https};
 use dist_agent_core::node_support::text_file::{self, FileError};
-use ureq::config::ConfigBuilder;
-use ureq::http::{HeaderValue, Request, Response, header};
-use ureq::middleware::{Middleware, MiddlewareNext};
-use ureq::tls::{ClientCert, PrivateKey, RootCerts};
-use ureq::typestate::AgentScope;
-use ureq::{Body, SendBody};
+use ureq::tls::{ClientCert, PrivateKey};
 
 use crate::arguments::CredentialArgs;
 
@@ -20,11 +14,8 @@ use crate::arguments::CredentialArgs;
 /// users of a machine can see a process's command line.
 const TOKEN_VARIABLE: &str = "DIST_AGENT_CTL_TOKEN";
 
-/// Adds the credentials to the settings of an HTTP client.
-pub(super) fn add(
-    args: &CredentialArgs,
-    mut config: ConfigBuilder<AgentScope>,
-) -> Result<ConfigBuilder<AgentScope>, FileError> {
+/// Returns a client for the nodes at `urls`, with the credentials.
+pub(super) fn client(args: &CredentialArgs, urls: Vec<String>) -> Result<Client, FileError> {
     let by_environment = || std::env::var(TOKEN_VARIABLE).ok().filter(|token| !token.trim().is_empty());
     let token = match &args.token_file {
         Some(path) if may_be_token(path) => {
@@ -34,17 +25,16 @@ pub(super) fn add(
         Some(path) => Some((path.as_path(), text_file::read(path)?)),
         None => by_environment().map(|token| (Path::new(TOKEN_VARIABLE), token)),
     };
-    if let Some((source, token)) = token {
-        let token =
-            Some(token.trim()).filter(|token| !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic()));
-        let value = token.and_then(|token| HeaderValue::from_str(&format!("Bearer {token}")).ok());
-        let mut value = value.ok_or_else(|| FileError::new(source, "it must be a token: ASCII text without spaces"))?;
-        value.set_sensitive(true);
-        config = config.middleware(Authorization(value));
+    if let Some((source, token)) = &token
+        && (token.trim().is_empty() || !token.trim().bytes().all(|byte| byte.is_ascii_graphic()))
+    {
+        return Err(FileError::new(source, "it must be a token: ASCII text without spaces"));
     }
+    let certificates =
+        |path: &Path| https::certificates(&text_file::read(path)?).map_err(|error| FileError::new(path, error));
     let mut tls = https::tls();
     if let Some(path) = &args.ca {
-        tls = tls.root_certs(RootCerts::new_with_certs(&certificates(path)?));
+        tls = tls.root_certs(certificates(path)?.into());
     }
     if let Some(path) = &args.certificate {
         let key_path = path.with_extension("key");
@@ -56,26 +46,13 @@ pub(super) fn add(
             .map_err(|error| FileError::new(Path::new("--certificate"), error))?;
         tls = tls.client_cert(Some(ClientCert::new_with_certs(&chain, key)));
     }
-    Ok(config.tls_config(tls.build()))
+    let client = Client::at(urls, ureq::Agent::config_builder().tls_config(tls.build()));
+    Ok(client.with_token(token.map(|(_, token)| token.trim().to_owned())))
 }
 
 /// Whether a path may be a token that was given in place of its file.
 fn may_be_token(path: &Path) -> bool {
     path.as_os_str().len() >= MIN_TOKEN_BYTES && !path.exists() && !path.parent().is_some_and(Path::is_dir)
-}
-
-/// Adds the token to each request.
-struct Authorization(HeaderValue);
-
-impl Middleware for Authorization {
-    fn handle(
-        &self,
-        mut request: Request<SendBody<'_>>,
-        next: MiddlewareNext<'_>,
-    ) -> Result<Response<Body>, ureq::Error> {
-        request.headers_mut().insert(header::AUTHORIZATION, self.0.clone());
-        next.handle(request)
-    }
 }
 
 #[cfg(test)]
@@ -86,7 +63,7 @@ mod tests {
     fn errors_name_a_wrong_credential_file_and_quote_nothing() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("given");
-        let refused = |args: &CredentialArgs| add(args, ureq::Agent::config_builder()).err().unwrap().to_string();
+        let refused = |args: &CredentialArgs| client(args, Vec::new()).err().unwrap().to_string();
         for wrong in ["", "\n", "two secrets", "secret\nsecret"] {
             std::fs::write(&path, wrong).unwrap();
             let error = refused(&CredentialArgs { token_file: Some(path.clone()), ..CredentialArgs::default() });
@@ -103,9 +80,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         batched_comm::tls::Identity::dev(directory.path(), "ann").unwrap();
         let args = CredentialArgs { certificate: Some(directory.path().join("ann.pem")), ..CredentialArgs::default() };
-        assert!(add(&args, ureq::Agent::config_builder()).is_ok());
+        assert!(client(&args, Vec::new()).is_ok());
         std::fs::copy(directory.path().join("ca.key"), directory.path().join("ann.key")).unwrap();
-        let error = add(&args, ureq::Agent::config_builder()).err().unwrap().to_string();
+        let error = client(&args, Vec::new()).err().unwrap().to_string();
         assert!(error.contains("give the key for which"), "{error}");
     }
 }

@@ -376,7 +376,6 @@ impl Client {
         timeout: Duration,
         credentials: &CredentialArgs,
     ) -> Result<Self, CtlError> {
-        let config = credentials::add(credentials, ureq::Agent::config_builder())?;
         let scheme = if credentials.ca.is_some() { "https" } else { "http" };
         // Tolerate spaces and a trailing comma, as in "a, b,". Both are common in environment variables.
         let urls = urls.into_iter().map(|url| url.trim().to_owned()).filter(|url| !url.is_empty());
@@ -387,7 +386,7 @@ impl Client {
             urls.extend(CTL_HTTP.split(',').map(str::to_owned));
         }
         Ok(Self {
-            http: dist_agent_client::Client::at(urls.clone(), config).cancel_when(signals::interrupted),
+            http: credentials::client(credentials, urls.clone())?.cancel_when(signals::interrupted),
             urls,
             node_timeout,
             timeout,

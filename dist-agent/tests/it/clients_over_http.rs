@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::time::Duration;
 
-use rcgen::{CertificateParams, KeyPair};
+use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 
 use crate::support::{Cluster, Process, START, free_tcp, free_udp, program, run, run_command, until};
 
@@ -128,14 +128,15 @@ fn https_uses_any_certificate_and_reloads_it_without_a_restart() {
     // This CA is only for clients.
     assert_eq!(run(&["tls", "init-ca", &file("")]).0, 0);
     assert_eq!(run(&["tls", "issue", &file(""), "--client", "--name", "ann"]).0, 0);
-    let put = |authority: &str| {
-        let key = KeyPair::generate().unwrap();
-        let certificate = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap().self_signed(&key).unwrap();
+    let put = |authority: &str, is_ca| {
+        let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::new(["127.0.0.1".to_owned()]).unwrap());
+        params.is_ca = is_ca;
+        let certificate = params.self_signed(&key).unwrap();
         std::fs::write(file(authority), certificate.pem()).unwrap();
         std::fs::write(file("n1.pem"), certificate.pem()).unwrap();
         write_secret(file("n1.key").as_ref(), &key.serialize_pem());
     };
-    put("first.pem");
+    put("first.pem", IsCa::NoCa);
     write_secret(file("clients.toml").as_ref(), MORE);
     let (listen, http) = (free_udp().to_string(), free_tcp());
     let mut command = program();
@@ -147,7 +148,8 @@ fn https_uses_any_certificate_and_reloads_it_without_a_restart() {
         (run(&own).0 == 0).then_some(())
     };
     until(START, "the node serves", || is_answered("first.pem"));
-    put("second.pem");
+    // `openssl req -x509` marks a self-signed certificate as an authority.
+    put("second.pem", IsCa::Ca(BasicConstraints::Unconstrained));
     // Send SIGHUP, as programs that renew certificates do.
     node.signal("HUP");
     until(Duration::from_secs(10), "the node uses the new certificate", || is_answered("second.pem"));

@@ -14,7 +14,7 @@ use ureq::http::{Request, StatusCode, request};
 use super::environment::Environment;
 use super::http::{Answer, Failure, Http, amazon_endpoint, element};
 use super::identity::Identity;
-use super::{Object, Store, check_folder, check_name, check_size, failed, proxy};
+use super::{Object, Store, check_folder, check_name, check_size, failed};
 
 /// How often a request is sent. The pauses between the attempts add up to about a minute.
 pub(super) const MAX_ATTEMPTS: usize = 10;
@@ -63,7 +63,7 @@ impl Bucket {
         }
         check_folder(&path)?;
         let address = address(name, &environment)?;
-        let http = Http::new(&environment, STALL_TIMEOUT, proxy::for_url(address.base_url().as_str(), &environment))?;
+        let http = Http::new(&environment, STALL_TIMEOUT, Some(address.base_url().as_str()))?;
         let identity = Identity::new(environment, address.region());
         Ok(Self { address, backoff: BACKOFF, prefix: prefix.to_owned(), identity, http })
     }

@@ -5,13 +5,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use dist_agent_client::https;
-use ureq::Proxy;
+use dist_agent_core::node_support::text_file::{self, FileError};
 use ureq::http::{Request, Response, request};
-use ureq::unversioned::resolver::DefaultResolver;
 
+use super::MAX_OBJECT_BYTES;
 use super::environment::Environment;
-use super::pem::certificates;
-use super::{MAX_OBJECT_BYTES, own_roots};
 
 /// How long one request may take while data keeps flowing.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(600);
@@ -56,25 +54,21 @@ impl Failure {
 pub(super) struct Http(ureq::Agent);
 
 impl Http {
-    /// Creates a client whose requests fail after `stall_timeout` without progress.
-    pub(super) fn new(environment: &Environment, stall_timeout: Duration, proxy: Option<Proxy>) -> io::Result<Self> {
+    /// Creates a client whose requests fail after `stall_timeout` without progress. The client uses the proxy for the
+    /// URL `proxied`, and no proxy if that is `None`.
+    pub(super) fn new(environment: &Environment, stall_timeout: Duration, proxied: Option<&str>) -> io::Result<Self> {
+        let read = |path: &Path| https::certificates(&text_file::read(path)?).map_err(|error| FileError::new(path, error));
+        let roots = environment.get("AWS_CA_BUNDLE").map(Path::new).map(read).transpose();
+        let roots = roots.map_err(|error| io::Error::other(format!("AWS_CA_BUNDLE: {error}")))?;
+        let variable = |name: &str| environment.0.get(name).cloned();
+        let proxy = proxied.and_then(|url| https::proxy(url, variable, |text| eprintln!("warning: {text}")));
         let config = ureq::Agent::config_builder()
-            .tls_config(https::tls().build())
-            .proxy(proxy)
-            .http_status_as_error(false)
-            // A redirect could turn a PUT into a successful GET.
-            .max_redirects(0)
             .timeout_resolve(Some(stall_timeout))
             .timeout_connect(Some(stall_timeout))
             .timeout_per_read(Some(stall_timeout))
             .timeout_per_write(Some(stall_timeout))
-            .timeout_global(Some(TRANSFER_TIMEOUT))
-            .build();
-        let Some(path) = environment.get("AWS_CA_BUNDLE") else { return Ok(Self(config.into())) };
-        let roots = certificates(Path::new(path)).map_err(io::Error::other);
-        let connector = roots.and_then(|roots| own_roots::connector(&roots));
-        let connector = connector.map_err(|error| io::Error::other(format!("AWS_CA_BUNDLE: {error}")))?;
-        Ok(Self(ureq::Agent::with_parts(config, connector, DefaultResolver::default())))
+            .timeout_global(Some(TRANSFER_TIMEOUT));
+        Ok(Self(https::agent(config, roots, proxy)))
     }
 
     /// Sends a request once. An error names only the host, because the query contains credentials.

@@ -12,7 +12,6 @@ use ureq::http::Request;
 
 use super::environment::Environment;
 use super::http::{Answer, Failure, Http, amazon_endpoint, element};
-use super::proxy;
 
 /// How long credentials are cached. AWS offers new ones at least 5 minutes before the old ones expire. So we need no
 /// expiry times, which files do not have anyway.
@@ -114,7 +113,7 @@ impl Identity {
             .append_pair("WebIdentityToken", &read_token(file)?)
             .finish();
         let http =
-            Http::new(&self.environment, TOKEN_SERVICE_TIMEOUT, proxy::for_url(&self.token_service, &self.environment));
+            Http::new(&self.environment, TOKEN_SERVICE_TIMEOUT, Some(self.token_service.as_str()));
         let request = Request::post(&self.token_service).header("content-type", "application/x-www-form-urlencoded");
         let answer = successful(http.map_err(Failure::permanent)?.send(request, Some(form.as_bytes()))?)?;
         session(["AccessKeyId", "SecretAccessKey", "SessionToken"].map(|name| element(&answer, name)))

@@ -35,7 +35,7 @@ use ureq::{
     config::ConfigBuilder,
     http::{self, Method, request::Builder},
     typestate::AgentScope,
-    unversioned::{resolver::DefaultResolver, transport::DefaultConnector},
+    unversioned::resolver::DefaultResolver,
 };
 
 use self::{
@@ -326,9 +326,13 @@ impl Client {
             .max_idle_connections(MAX_IDLE_CONNECTIONS)
             .max_idle_connections_per_host(MAX_IDLE_CONNECTIONS)
             .build();
+        let resolver = Cached::<DefaultResolver>::default();
         let (targets, has_short_deadline) = (RwLock::new(targets), AtomicBool::new(false));
         Client {
-            agent: ureq::Agent::with_parts(config, DefaultConnector::new(), Cached::<DefaultResolver>::default()),
+            #[cfg(feature = "https")]
+            agent: https::with_resolver(config, resolver),
+            #[cfg(not(feature = "https"))]
+            agent: ureq::Agent::with_parts(config, ureq::unversioned::transport::DefaultConnector::new(), resolver),
             losses: Losses::default(),
             targets,
             first,

@@ -23,9 +23,7 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::pki_types::pem::PemObject as _;
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+use tokio_rustls::rustls::pki_types::ServerName;
 
 use crate::node::settings::SinkUrl;
 
@@ -89,18 +87,10 @@ pub(super) struct Connections {
     lookups: Arc<Semaphore>,
 }
 
-/// Returns a TLS connector that trusts the public certificate authorities, and those in the file `private`.
+/// Returns a TLS connector that trusts the public certificate authorities, and the certificates in the file `private`.
 pub(super) fn tls(private: Option<&Path>) -> Result<TlsConnector, Box<dyn Error>> {
-    let mut roots = RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() };
-    if let Some(path) = private {
-        let text = text_file::read(path)?;
-        let (added, _) = roots.add_parsable_certificates(CertificateDer::pem_slice_iter(text.as_bytes()).flatten());
-        if added == 0 {
-            return Err(FileError::new(path, "the file has no certificate: give a PEM file, such as ca.pem").into());
-        }
-    }
-    let config = ClientConfig::builder_with_provider(https::provider()).with_safe_default_protocol_versions()?;
-    Ok(Arc::new(config.with_root_certificates(roots).with_no_client_auth()).into())
+    let read = |path: &Path| https::certificates(&text_file::read(path)?).map_err(|error| FileError::new(path, error));
+    Ok(Arc::new(https::with_public_roots(&private.map(read).transpose()?.unwrap_or_default())?).into())
 }
 
 impl Connections {
@@ -204,15 +194,9 @@ async fn start_http(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static
 fn with_tls_hint(error: io::Error) -> io::Error {
     use tokio_rustls::rustls::{CertificateError, Error};
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-        Some(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
-            io::Error::other("an unknown authority has issued the sink's certificate: name it with --sink-ca FILE")
-        }
-        // rustls has no variant of its own for this error.
-        Some(Error::InvalidCertificate(other)) if format!("{other:?}").contains("CaUsedAsEndEntity") => {
-            io::Error::other(
-                "the sink presents the certificate of an authority as its own: create the certificate again, and give \
-             `openssl req` the option `-addext basicConstraints=CA:FALSE`",
-            )
+        // `Other` stands for a self-signed certificate that is marked as an authority.
+        Some(Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::Other(_))) => {
+            io::Error::other(format!("{error}; name its authority, or a self-signed certificate, with --sink-ca FILE"))
         }
         Some(Error::InvalidMessage(_)) => {
             io::Error::other(format!("{error}; if the sink does not use TLS, begin its URL with http://"))

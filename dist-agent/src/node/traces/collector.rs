@@ -173,12 +173,8 @@ struct Sender {
 
 impl Sender {
     fn new(endpoint: Location, timeout: Duration) -> Self {
-        let config = ureq::Agent::config_builder().timeout_global(Some(timeout)).http_status_as_error(false);
-        // Do not follow redirects. After a redirect, the client would send a GET without the spans. If that GET
-        // succeeded, the exporter would wrongly assume that the spans were delivered. Do not use a proxy either,
-        // because the collector's address is configured explicitly, and may be on this machine.
-        let config = config.max_redirects(0);
-        Self { agent: config.proxy(None).tls_config(https::tls().build()).build().into(), endpoint }
+        // Use no proxy, because the collector's address is configured explicitly, and may be on this machine.
+        Self { agent: https::agent(ureq::Agent::config_builder().timeout_global(Some(timeout)), None, None), endpoint }
     }
 }
 

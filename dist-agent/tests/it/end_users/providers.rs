@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use rcgen::{BasicConstraints, CertificateParams, IsCa};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
+use tokio_rustls::rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use super::*;
 use crate::support::read_request;
@@ -138,4 +140,49 @@ fn the_tokens_of_cognito_and_entra_are_accepted() {
     let groups = vec![uuid::Uuid::nil().to_string(); 200];
     site.publish(&signed_by(1, "1", json!({"client_id": "app", "groups": groups})), &[]).expect(200);
     site.publish(&signed_by(1, "1", json!({"client_id": "other", "aud": "app"})), &[]).expect(401);
+}
+
+#[test]
+fn keys_come_through_the_http_proxy_from_a_provider_with_a_self_signed_certificate() {
+    let (key, mut params) = (rcgen::KeyPair::generate().unwrap(), CertificateParams::new(["id.test".to_owned()]).unwrap());
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let certificate = params.self_signed(&key).unwrap();
+    let tls = ServerConfig::builder_with_provider(dist_agent_client::https::provider());
+    let tls = tls.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    let tls = tls.with_single_cert(vec![certificate.der().clone()], key.serialize_der().try_into().unwrap()).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let proxy = format!("http://{}", listener.local_addr().unwrap());
+    // The proxy itself plays the provider at the other end of the tunnel.
+    let server = std::thread::spawn(move || {
+        let mut socket = listener.accept().unwrap().0;
+        let (connect, _) = read_request(&mut BufReader::new(&socket)).unwrap();
+        socket.write_all(b"HTTP/1.1 200 OK\r\n\r\n").unwrap();
+        let mut stream = BufReader::new(StreamOwned::new(ServerConnection::new(Arc::new(tls)).unwrap(), socket));
+        read_request(&mut stream).unwrap();
+        let body = json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": BASE64.encode(pair(1).public_key())}]}).to_string();
+        let answer = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+        stream.get_mut().write_all(answer.as_bytes()).unwrap();
+        connect[""].clone()
+    });
+
+    let [roots, clients] = [(); 2].map(|()| NamedTempFile::new().unwrap());
+    std::fs::write(&roots, certificate.pem()).unwrap();
+    let signer = format!(
+        "[[signer]]\nname = 'id'\njwks_uri = '{ISSUER}keys'\njwks_ca_file = '{}'\nissuer = '{ISSUER}'\n\
+         audience = 'app'\nmodules = ['topic']\n",
+        roots.path().display()
+    );
+    std::fs::write(&clients, clients_with(&[]) + &signer).unwrap();
+    let variables = [
+        ("ALL_PROXY", "socks5://127.0.0.1:1"),
+        ("all_proxy", ""),
+        ("HTTPS_PROXY", proxy.as_str()),
+        ("NO_PROXY", "localhost, d.test"),
+        ("RUST_LOG", "info"),
+    ];
+    let program = std::path::Path::new(env!("CARGO_BIN_EXE_dist-agent"));
+    let cluster = Cluster::with(program, &variables, 1, true, &["--tokens", clients.path().to_str().unwrap()]);
+    cluster.nodes[0].wait_until_logged("fetched new keys");
+    cluster.nodes[0].wait_until_logged("ALL_PROXY is ignored");
+    assert_eq!(server.join().unwrap(), "CONNECT id.test:443 HTTP/1.1");
 }

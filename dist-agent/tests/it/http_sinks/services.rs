@@ -121,11 +121,15 @@ fn an_odd_answer_counts_as_a_success_unless_it_is_cut_off() {
 }
 
 #[test]
-fn the_error_for_the_certificate_of_an_authority_gives_the_remedy() {
+fn a_self_signed_certificate_may_be_marked_as_an_authority() {
     let (sink, (cluster, _file)) = start_self_signed(IsCa::Ca(BasicConstraints::Unconstrained));
     send(&cluster, "t", "s", &json!(1));
-    cluster.nodes[0].wait_until_logged("basicConstraints=CA:FALSE");
-    assert!(sink.calls.lock().is_empty());
+    assert_eq!(sink.calls("t", 1)[0].note, 1);
+
+    let (distrusting, _file) = start_open(&["s"], &["--sink", &format!("s=https://{}", sink.address)]);
+    send(&distrusting, "u", "s", &json!(2));
+    distrusting.nodes[0].wait_until_logged("--sink-ca FILE");
+    assert_eq!(sink.calls.lock().len(), 1);
 }
 
 #[test]

@@ -6,28 +6,46 @@
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
-use dist_agent_client::https;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{WebPkiServerVerifier, verify_server_name};
+use rustls::client::{WantsClientCert, WebPkiServerVerifier, verify_server_name};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, ClientConnection, DigitallySignedStruct};
-use rustls::{RootCertStore, SignatureScheme, StreamOwned};
-use ureq::tls::Certificate;
+use rustls::{ConfigBuilder, RootCertStore, SignatureScheme, StreamOwned};
+use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::unversioned::transport::{Buffers, ConnectProxyConnector, ConnectionDetails, Connector, Either};
 use ureq::unversioned::transport::{LazyBuffers, NextTimeout, TcpConnector, Transport, TransportAdapter};
 
-/// Returns a connector that trusts these certificates, both as authorities and as those of servers.
-pub(super) fn connector(certificates: &[Certificate<'static>]) -> io::Result<impl Connector + use<>> {
-    let listed = Vec::from_iter(certificates.iter().map(|one| CertificateDer::from(one.der().to_vec())));
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(listed.iter().cloned());
-    let usual = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), https::provider()).build();
-    let verifier = Arc::new(Verifier { usual: usual.map_err(io::Error::other)?, listed });
-    let config = ClientConfig::builder_with_provider(https::provider()).with_safe_default_protocol_versions();
-    let config = config.map_err(io::Error::other)?.dangerous().with_custom_certificate_verifier(verifier);
-    let plain = ().chain(ConnectProxyConnector::default()).chain(TcpConnector::default());
-    Ok(plain.chain(Tls(Arc::new(config.with_no_client_auth()))))
+/// Returns a connector for a configuration with its own roots. Returns `None` if `ureq` must make the connection: for
+/// any other configuration, and for an invalid one, which `ureq` then reports.
+pub(super) fn connector(tls: &TlsConfig) -> Option<impl Connector + use<>> {
+    let (RootCerts::Specific(listed), false) = (tls.root_certs(), tls.disable_verification()) else { return None };
+    let config = trusting(RootCertStore::empty(), listed, tls.unversioned_rustls_crypto_provider().clone()?).ok()?;
+    let mut config = match tls.client_cert() {
+        Some(own) => config.with_client_auth_cert(ders(own.certs()), own.private_key().der().to_vec().try_into().ok()?),
+        None => Ok(config.with_no_client_auth()),
+    }
+    .ok()?;
+    config.enable_sni = tls.use_sni();
+    Some(().chain(ConnectProxyConnector::default()).chain(TcpConnector::default()).chain(Tls(Arc::new(config))))
+}
+
+/// Trusts `roots` as authorities, and `listed` both as authorities and as the certificates of servers.
+pub(super) fn trusting(
+    mut roots: RootCertStore,
+    listed: &[Certificate<'static>],
+    provider: Arc<CryptoProvider>,
+) -> io::Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
+    roots.add_parsable_certificates(ders(listed));
+    let usual = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build();
+    let verifier = Arc::new(Verifier { usual: usual.map_err(io::Error::other)?, listed: ders(listed) });
+    let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    Ok(config.map_err(io::Error::other)?.dangerous().with_custom_certificate_verifier(verifier))
+}
+
+fn ders(certificates: &[Certificate<'static>]) -> Vec<CertificateDer<'static>> {
+    certificates.iter().map(|one| one.der().to_vec().into()).collect()
 }
 
 #[derive(Debug)]

@@ -6,29 +6,36 @@ use dist_agent_api::Location;
 use ureq::http::Uri;
 use ureq::{Proxy, ProxyProtocol};
 
-use super::environment::Environment;
-
 const VARIABLES: [&str; 6] = ["ALL_PROXY", "all_proxy", "HTTPS_PROXY", "https_proxy", "HTTP_PROXY", "http_proxy"];
 
-/// Returns the first usable proxy, unless the URL is an exception. Warns of each unusable proxy before it.
-pub(super) fn for_url(url: &str, environment: &Environment) -> Option<Proxy> {
+/// Returns the first HTTP proxy of `ALL_PROXY`, `HTTPS_PROXY` and `HTTP_PROXY`, unless the URL's host is on loopback, or
+/// in one of the domains and networks of `NO_PROXY`.
+///
+/// `variable` reads an environment variable. `warn` gets a text for each unusable proxy that is skipped.
+pub fn proxy(url: &str, variable: impl Fn(&str) -> Option<String>, warn: impl Fn(&str)) -> Option<Proxy> {
+    let variable = |name: &str| variable(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
     let url = url.parse::<Uri>().ok()?;
     let host = url.host()?.trim_matches(['[', ']']).trim_end_matches('.').to_ascii_lowercase();
-    let is_loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
-    let exceptions = environment.first(&["NO_PROXY", "no_proxy"]).unwrap_or_default().to_ascii_lowercase();
+    let exceptions = variable("NO_PROXY").or_else(|| variable("no_proxy")).unwrap_or_default().to_ascii_lowercase();
     let mut exceptions = exceptions.split([',', ' ', '\t']).filter(|exception| !exception.is_empty());
-    if is_loopback || exceptions.any(|exception| matches(exception, &host, url.port_u16())) {
+    if is_loopback(&host) || exceptions.any(|exception| matches(exception, &host, url.port_u16())) {
         return None;
     }
     VARIABLES.into_iter().find_map(|name| {
-        let given = Location::new(environment.get(name)?);
+        let given = Location::new(variable(name)?);
         let proxy = Proxy::new(given.expose()).ok();
         let proxy = proxy.filter(|proxy| matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https));
         if proxy.is_none() {
-            eprintln!("warning: {name} is ignored: {given:?} is no HTTP proxy, such as http://proxy.example.com:3128");
+            warn(&format!("{name} is ignored: {given:?} is no HTTP proxy, such as http://proxy.example.com:3128"));
         }
         proxy
     })
+}
+
+/// Whether the host of a URL is `localhost` or a loopback address.
+pub fn is_loopback(host: &str) -> bool {
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    host.eq_ignore_ascii_case("localhost") || address.is_ok_and(|address| address.is_loopback())
 }
 
 /// Whether an entry of `NO_PROXY` covers a host. Both are in lower case.
@@ -66,8 +73,8 @@ mod tests {
     use super::*;
 
     fn proxy(url: &str, variables: &[(&str, &str)]) -> Option<String> {
-        let variables = variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-        for_url(url, &Environment(variables.collect())).map(|proxy| proxy.host().to_owned())
+        let variable = |name: &str| variables.iter().find(|pair| pair.0 == name).map(|pair| pair.1.to_owned());
+        super::proxy(url, variable, |_| {}).map(|proxy| proxy.host().to_owned())
     }
 
     #[test]
@@ -80,6 +87,7 @@ mod tests {
         };
         let direct = ["corp.test", "a, Corp.Test", ".corp.test", "*.corp.test", "s3.*", "*", "s3.corp.test:9000"];
         check("https://S3.corp.test:9000/b", &direct, &["", "orp.test", "s3", "a,,.", "corp.test:443"]);
+        check("https://id.corp.test/keys", &["corp.test", "localhost, .corp.test"], &["localhost"]);
         check("http://10.1.2.3/b", &["10.0.0.0/8", "10.1.2.3", "10.1.", "0.0.0.0/0"], &["10.0.0.0/16", "2.3", "::/0"]);
         check("http://[fd00::1]/b", &["fd00::/8", "[fd00::1]", "::/0"], &["fd00::2", "fd00::/x"]);
         check("http://localhost/b", &[""], &[]);
