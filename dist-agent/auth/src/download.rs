@@ -86,12 +86,14 @@ impl Source {
     }
 
     fn roots(&self) -> Result<Option<Vec<Certificate<'static>>>, String> {
-        let read = |path: &Path| https::certificates(&text_file::read(path)?).map_err(|error| FileError::new(path, error));
+        let read =
+            |path: &Path| https::certificates(&text_file::read(path)?).map_err(|error| FileError::new(path, error));
         self.ca_file.as_deref().map(read).transpose().map_err(|error| format!("`jwks_ca_file` {error}"))
     }
 
     fn fetch(&self, proxy: Option<Proxy>) -> Result<String, String> {
-        let client = https::agent(ureq::Agent::config_builder().timeout_global(Some(FETCH_TIMEOUT)), self.roots()?, proxy);
+        let client =
+            https::agent(ureq::Agent::config_builder().timeout_global(Some(FETCH_TIMEOUT)), self.roots()?, proxy);
         let response = client.get(self.uri.expose()).call().map_err(|error| error.to_string())?;
         match response.status() {
             status if status.is_redirection() => return Err(format!("it answers {status}: give the final address")),

@@ -58,7 +58,7 @@ pub(super) fn register(args: &SinkArgs, modules: &mut RegistryBuilder, codecs: &
     let options =
         options::follow(args.sink_options.as_deref(), names).map_err(|error| format!("--sink-options: {error}"))?;
     for (name, url) in args.urls() {
-        let connections = Connections::new(url.clone(), tls.clone());
+        let connections = Connections::new(url.location.clone(), tls.clone());
         let sink = Arc::new(HttpSink {
             name: name.clone(),
             url: url.clone(),
@@ -151,7 +151,7 @@ impl Call {
     }
 
     fn request(&self, Delivery { id, sender, payload }: Delivery) -> Result<Request<Body>, hyper::http::Error> {
-        let mut request = Request::post(self.sink.url.path_and_query.clone())
+        let mut request = Request::post(self.sink.url.uri.clone())
             .header(HOST, &self.sink.url.authority)
             .header(USER_AGENT, concat!("dist-agent/", env!("CARGO_PKG_VERSION")))
             .header(CONTENT_TYPE, content_type(&payload))

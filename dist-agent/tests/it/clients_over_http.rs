@@ -129,7 +129,8 @@ fn https_uses_any_certificate_and_reloads_it_without_a_restart() {
     assert_eq!(run(&["tls", "init-ca", &file("")]).0, 0);
     assert_eq!(run(&["tls", "issue", &file(""), "--client", "--name", "ann"]).0, 0);
     let put = |authority: &str, is_ca| {
-        let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::new(["127.0.0.1".to_owned()]).unwrap());
+        let (key, mut params) =
+            (KeyPair::generate().unwrap(), CertificateParams::new(["127.0.0.1".to_owned()]).unwrap());
         params.is_ca = is_ca;
         let certificate = params.self_signed(&key).unwrap();
         std::fs::write(file(authority), certificate.pem()).unwrap();

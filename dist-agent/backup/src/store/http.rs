@@ -57,7 +57,8 @@ impl Http {
     /// Creates a client whose requests fail after `stall_timeout` without progress. The client uses the proxy for the
     /// URL `proxied`, and no proxy if that is `None`.
     pub(super) fn new(environment: &Environment, stall_timeout: Duration, proxied: Option<&str>) -> io::Result<Self> {
-        let read = |path: &Path| https::certificates(&text_file::read(path)?).map_err(|error| FileError::new(path, error));
+        let read =
+            |path: &Path| https::certificates(&text_file::read(path)?).map_err(|error| FileError::new(path, error));
         let roots = environment.get("AWS_CA_BUNDLE").map(Path::new).map(read).transpose();
         let roots = roots.map_err(|error| io::Error::other(format!("AWS_CA_BUNDLE: {error}")))?;
         let variable = |name: &str| environment.0.get(name).cloned();

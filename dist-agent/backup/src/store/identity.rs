@@ -112,8 +112,7 @@ impl Identity {
             .append_pair("RoleSessionName", self.environment.get("AWS_ROLE_SESSION_NAME").unwrap_or("dist-agent"))
             .append_pair("WebIdentityToken", &read_token(file)?)
             .finish();
-        let http =
-            Http::new(&self.environment, TOKEN_SERVICE_TIMEOUT, Some(self.token_service.as_str()));
+        let http = Http::new(&self.environment, TOKEN_SERVICE_TIMEOUT, Some(self.token_service.as_str()));
         let request = Request::post(&self.token_service).header("content-type", "application/x-www-form-urlencoded");
         let answer = successful(http.map_err(Failure::permanent)?.send(request, Some(form.as_bytes()))?)?;
         session(["AccessKeyId", "SecretAccessKey", "SessionToken"].map(|name| element(&answer, name)))

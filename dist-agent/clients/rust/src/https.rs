@@ -49,7 +49,11 @@ pub fn certificates(pem: &str) -> Result<Vec<Certificate<'static>>, &'static str
 ///
 /// Each status counts as an answer. The client follows no redirect, because that could lead to a server without TLS, or
 /// turn a write into a successful GET.
-pub fn agent(config: ConfigBuilder<AgentScope>, roots: Option<Vec<Certificate<'static>>>, proxy: Option<Proxy>) -> Agent {
+pub fn agent(
+    config: ConfigBuilder<AgentScope>,
+    roots: Option<Vec<Certificate<'static>>>,
+    proxy: Option<Proxy>,
+) -> Agent {
     let config = config.tls_config(tls().root_certs(roots.map_or(RootCerts::WebPki, RootCerts::from)).build());
     with_resolver(config.proxy(proxy).max_redirects(0).http_status_as_error(false).build(), DefaultResolver::default())
 }

@@ -6,8 +6,9 @@ use std::fmt;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use dist_agent_api::{Location, without_secrets};
+use hyper::Uri;
 use hyper::header::HeaderValue;
-use hyper::http::uri::PathAndQuery;
+use hyper::http::uri::{PathAndQuery, Scheme};
 use percent_encoding::percent_decode_str;
 use tokio_rustls::rustls::pki_types::ServerName;
 
@@ -15,12 +16,10 @@ use tokio_rustls::rustls::pki_types::ServerName;
 #[derive(Clone)]
 pub(crate) struct SinkUrl {
     pub(crate) location: Location,
-    pub(crate) is_https: bool,
-    pub(crate) host: ServerName<'static>,
-    pub(crate) port: u16,
+    /// The URL without its credentials.
+    pub(crate) uri: Uri,
     /// The value of the header `Host`.
     pub(crate) authority: HeaderValue,
-    pub(crate) path_and_query: PathAndQuery,
     pub(crate) authorization: Option<HeaderValue>,
     /// The forms in which the sink may repeat the secrets of the URL.
     secrets: Vec<String>,
@@ -29,9 +28,9 @@ pub(crate) struct SinkUrl {
 impl SinkUrl {
     /// Parses a URL. The error does not quote it.
     pub(crate) fn parse(given: &str) -> Result<Self, &'static str> {
-        let (is_https, rest) = match given.split_once("://") {
-            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => (false, rest),
-            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("https") => (true, rest),
+        let (scheme, rest) = match given.split_once("://") {
+            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => (Scheme::HTTP, rest),
+            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("https") => (Scheme::HTTPS, rest),
             _ => return Err("does not begin with http:// or https://"),
         };
         if !rest.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'#') {
@@ -39,13 +38,13 @@ impl SinkUrl {
         }
         let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
         let (credentials, authority) = authority.rsplit_once('@').unwrap_or(("", authority));
-        let (host, port) = host_and_port(authority, if is_https { 443 } else { 80 }).ok_or(
+        check_host_and_port(authority).ok_or(
             "has no valid host, or no port from 1 to 65535: write HOST or HOST:PORT, and in a password write %2F for / \
              and %3F for ?",
         )?;
         let slash = if target.starts_with('/') { "" } else { "/" };
         let invalid = "has a character that is not allowed in a path or query: percent-encode it";
-        let path_and_query = format!("{slash}{target}").parse().map_err(|_| invalid)?;
+        let path_and_query: PathAndQuery = format!("{slash}{target}").parse().map_err(|_| invalid)?;
         let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
         let token = (!credentials.is_empty())
             .then(|| STANDARD.encode(Vec::from_iter(percent_decode_str(&format!("{user}:{password}")))));
@@ -53,17 +52,9 @@ impl SinkUrl {
         // Without a password, the user name is usually an API key.
         let secrets =
             secrets(&path_and_query, [if password.is_empty() { user } else { password }, &token.unwrap_or_default()]);
+        let uri = Uri::builder().scheme(scheme).authority(authority).path_and_query(path_and_query).build();
         let authority = HeaderValue::from_str(authority).map_err(|_| invalid)?;
-        Ok(Self {
-            location: Location::new(given),
-            is_https,
-            host,
-            port,
-            authority,
-            path_and_query,
-            authorization,
-            secrets,
-        })
+        Ok(Self { location: Location::new(given), uri: uri.map_err(|_| invalid)?, authority, authorization, secrets })
     }
 
     /// Removes the secrets of this URL from a text. A server's answer may repeat them, as in "Cannot POST /hook/3f9a".
@@ -80,13 +71,13 @@ impl fmt::Debug for SinkUrl {
     }
 }
 
-fn host_and_port(authority: &str, default_port: u16) -> Option<(ServerName<'static>, u16)> {
+fn check_host_and_port(authority: &str) -> Option<()> {
     let (host, port) = match authority.strip_prefix('[') {
         Some(bracketed) => bracketed.split_once(']')?,
         None => authority.split_at(authority.find(':').unwrap_or(authority.len())),
     };
-    let port = if port.is_empty() { default_port } else { port.strip_prefix(':')?.parse().ok()? };
-    Some((ServerName::try_from(host.to_owned()).ok()?, port)).filter(|_| port > 0)
+    let is_port = port.is_empty() || port.strip_prefix(':')?.parse::<u16>().ok()? > 0;
+    (is_port && ServerName::try_from(host).is_ok()).then_some(())
 }
 
 fn secrets(target: &PathAndQuery, credentials: [&str; 2]) -> Vec<String> {
@@ -104,15 +95,15 @@ mod tests {
     #[test]
     fn a_url_is_split_into_the_parts_of_a_request() {
         let rows = [
-            ("http://billing", "billing 80 billing /"),
-            ("HTTPS://Example.org?a=1", "Example.org 443 Example.org /?a=1"),
-            ("http://my_service:9000/a/b@c", "my_service 9000 my_service:9000 /a/b@c"),
-            ("http://ann:p@ss@[::1]:9/hook", "::1 9 [::1]:9 /hook"),
+            ("http://billing", "billing http://billing/"),
+            ("HTTPS://Example.org?a=1", "Example.org https://Example.org/?a=1"),
+            ("http://my_service:9000/a/b@c", "my_service:9000 http://my_service:9000/a/b@c"),
+            ("http://ann:p@ss@[::1]:9/hook", "[::1]:9 http://[::1]:9/hook"),
         ];
         for (given, expected) in rows {
             let url = SinkUrl::parse(given).unwrap();
             let authority = url.authority.to_str().unwrap();
-            assert_eq!(format!("{} {} {authority} {}", url.host.to_str(), url.port, url.path_and_query), expected);
+            assert_eq!(format!("{authority} {}", url.uri), expected);
             assert!(!format!("{url:?}").contains("p@ss"));
         }
         for wrong in ["h:1", "ftp://h", "http://", "http://h:0", "http://h:70000", "http://u:p/w@h", "http://h/a b"] {

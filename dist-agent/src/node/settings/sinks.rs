@@ -221,9 +221,9 @@ mod tests {
     #[test]
     fn a_comma_separates_sinks_only_before_a_name_and_a_url() {
         let sinks = urls(" a = http://u:1,2@h/x?ids=1,2,k=v, b=https://i,").unwrap();
-        let parts = |(name, url): &(String, SinkUrl)| format!("{name} {}{}", url.host.to_str(), url.path_and_query);
+        let parts = |(name, url): &(String, SinkUrl)| format!("{name} {}", url.uri);
         let parsed: Vec<_> = sinks.iter().map(parts).collect();
-        assert_eq!(parsed, ["a h/x?ids=1,2,k=v", "b i/"]);
+        assert_eq!(parsed, ["a http://h/x?ids=1,2,k=v", "b https://i/"]);
         assert!(urls("a=http://h/,b=htp://i").unwrap_err().contains(r#""b" does not begin with http://"#));
     }
 

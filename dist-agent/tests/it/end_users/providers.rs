@@ -144,7 +144,8 @@ fn the_tokens_of_cognito_and_entra_are_accepted() {
 
 #[test]
 fn keys_come_through_the_http_proxy_from_a_provider_with_a_self_signed_certificate() {
-    let (key, mut params) = (rcgen::KeyPair::generate().unwrap(), CertificateParams::new(["id.test".to_owned()]).unwrap());
+    let (key, mut params) =
+        (rcgen::KeyPair::generate().unwrap(), CertificateParams::new(["id.test".to_owned()]).unwrap());
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let certificate = params.self_signed(&key).unwrap();
     let tls = ServerConfig::builder_with_provider(dist_agent_client::https::provider());
@@ -159,7 +160,8 @@ fn keys_come_through_the_http_proxy_from_a_provider_with_a_self_signed_certifica
         socket.write_all(b"HTTP/1.1 200 OK\r\n\r\n").unwrap();
         let mut stream = BufReader::new(StreamOwned::new(ServerConnection::new(Arc::new(tls)).unwrap(), socket));
         read_request(&mut stream).unwrap();
-        let body = json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": BASE64.encode(pair(1).public_key())}]}).to_string();
+        let body =
+            json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": BASE64.encode(pair(1).public_key())}]}).to_string();
         let answer = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len());
         stream.get_mut().write_all(answer.as_bytes()).unwrap();
         connect[""].clone()
