@@ -26,14 +26,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 use checked_locks::Mutex;
 use dist_agent_api::bodies::{EventBody, RecentEvents};
-use dist_agent_core::node_support::http_error::ApiError;
-use tokio::sync::watch;
 
 use self::backlog::{Backlog, BacklogEntry};
 use self::changes::ClusterEvent;
 use crate::Monitor;
 use crate::serving::Serving;
-use crate::stream_limit::{StreamKind, StreamPermit};
 
 pub(crate) use self::changes::View;
 
@@ -64,13 +61,10 @@ struct EventLog {
 /// One open stream of events.
 pub struct EventStream {
     monitor: Arc<Monitor>,
-    /// Changes to `None` when the node stops.
-    serving: watch::Receiver<Option<Arc<Serving>>>,
     /// The number of the next event in the backlog.
     position: u64,
     /// The first event of the stream; `None` once it has been sent.
     greeting: Option<ClusterEvent>,
-    _permit: StreamPermit,
 }
 
 impl Monitor {
@@ -81,39 +75,28 @@ impl Monitor {
         RecentEvents { node, events: self.events.before(end, limit), last_event_id: self.events.id(end) }
     }
 
-    /// Opens a stream of the events after `last_id`. Without a known id, the stream has the events from now on. Fails
-    /// if the node has no room for a stream.
-    pub fn listen(self: Arc<Self>, serving: &Serving, last_id: Option<&str>) -> Result<EventStream, ApiError> {
-        let permit = self.streams.enter(StreamKind::Events)?;
+    /// Opens a stream of the events after `last_id`. Without a known id, the stream has the events from now on.
+    pub fn listen(self: Arc<Self>, serving: &Serving, last_id: Option<&str>) -> EventStream {
         let last = last_id.and_then(|id| self.events.number(id));
         let (position, resumed) = self.events.join(last, || View::of(serving));
         let greeting = Some(ClusterEvent::Listening { node: serving.fleet().name().to_string(), resumed });
-        Ok(EventStream { serving: self.serving.clone(), monitor: self, position, greeting, _permit: permit })
+        EventStream { monitor: self, position, greeting }
     }
 }
 
 impl EventStream {
     /// Waits for the next event, and returns it with its id. Returns `None` when the node stops.
     pub async fn next(&mut self) -> Option<(String, EventBody)> {
-        let monitor = self.monitor.clone();
-        let events = &monitor.events;
+        let events = &self.monitor.events;
         if let Some(greeting) = self.greeting.take() {
             return Some((events.id(self.position), greeting.body(SystemTime::now())?));
         }
         loop {
-            {
-                let serving = self.serving.borrow();
-                let serving = serving.as_ref()?;
-                events.check_if_due(Instant::now(), || View::of(serving));
-            }
+            self.monitor.serving().map(|serving| events.check_if_due(Instant::now(), || View::of(&serving)))?;
             if let Some((time, change)) = events.next_event(&mut self.position) {
                 return Some((events.id(self.position), change.body(time)?));
             }
-            // `wait_for` fails if the node has already stopped. That ends the stream, too.
-            let stopping = self.serving.wait_for(Option::is_none);
-            if tokio::time::timeout(CHECK_INTERVAL, stopping).await.is_ok() {
-                return None;
-            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 }

@@ -34,6 +34,8 @@ use std::pin::pin;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
+use futures_util::{Stream, StreamExt as _};
+use dist_agent_monitor::stream_limit::StreamPermit;
 use axum::Router;
 use axum::extract::{MatchedPath, Request, State};
 use axum::handler::Handler;
@@ -41,7 +43,6 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::{self, Next};
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::{MethodFilter, MethodRouter, on};
-use checked_locks::Mutex;
 use dist_agent_api::{Code, Endpoint, Route};
 use dist_agent_app::pool::Pool;
 use dist_agent_core::local_node::check_leaders;
@@ -115,6 +116,16 @@ impl SharedState {
     fn serving(&self) -> Result<Arc<Serving>, ApiError> {
         let serving = self.serving.borrow().clone();
         serving.ok_or_else(|| ApiError::new(Code::NotReady, self.not_serving()))
+    }
+
+    /// Ends a stream when the node stops. The client then reconnects, perhaps to another node.
+    fn until_stop<S: Stream>(&self, permit: StreamPermit, stream: S) -> impl Stream<Item = S::Item> + use<S> {
+        let mut serving = self.serving.clone();
+        stream.take_until(async move {
+            let _permit = permit;
+            // An error means that the node has already shut down.
+            drop(serving.wait_for(Option::is_none).await);
+        })
     }
 
     /// Explains why the node is not serving.

@@ -1,5 +1,6 @@
 //! The routes that show the results of the node's [`Monitor`](dist_agent_monitor::Monitor).
 
+use dist_agent_monitor::stream_limit::StreamKind;
 use axum::extract::State;
 use axum::http::{HeaderMap, header};
 use axum::response::sse::Event;
@@ -80,12 +81,13 @@ pub(super) async fn events(
         }
         return Answer::json(&shared.monitor.recent_events(&serving, last as usize));
     }
+    let permit = shared.monitor.streams.enter(StreamKind::Events)?;
     let last_id = headers.get(LAST_EVENT_ID).and_then(|id| id.to_str().ok());
-    let sent = stream::unfold(shared.monitor.clone().listen(&serving, last_id)?, |mut events| async move {
+    let sent = stream::unfold(shared.monitor.clone().listen(&serving, last_id), |mut events| async move {
         let (id, body) = events.next().await?;
         Some((Event::default().event(&body.event).id(id).json_data(body).ok()?, events))
     });
-    Ok(Answer::stream(respond(sent)))
+    Ok(Answer::stream(respond(shared.until_stop(permit, sent))))
 }
 
 pub(super) async fn metrics(State(shared): State<Shared>) -> Result<Response, ApiError> {

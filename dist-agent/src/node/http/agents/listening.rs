@@ -17,16 +17,13 @@ use dist_agent_core::agents::listening::feed_copy::CopiedMessage;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::listeners::feed::Position;
 use dist_agent_json::codec::ShowMessage;
-use dist_agent_monitor::serving::Serving;
-use dist_agent_monitor::stream_limit::{StreamKind, StreamPermit};
+use dist_agent_monitor::stream_limit::StreamKind;
 use futures_util::{StreamExt as _, stream};
-use tokio::sync::watch;
 
 use super::codec;
 use crate::node::http::Shared;
 use crate::node::http::request::{AgentPath, ApiPath, ApiQuery, Options};
-use crate::node::http::sse::LAST_EVENT_ID;
-use crate::node::http::sse::{KEEP_ALIVE, respond_encoded};
+use crate::node::http::sse::{KEEP_ALIVE, LAST_EVENT_ID, respond_encoded};
 
 /// If a listener is behind, several events are combined into one write. Events are added until the write reaches this
 /// size.
@@ -38,9 +35,6 @@ const RECONNECT_AFTER: Duration = Duration::from_millis(500);
 struct MessageStream {
     listener: EncodedListener,
     show: ShowMessage,
-    /// Changes to `None` when the node stops.
-    serving: watch::Receiver<Option<Arc<Serving>>>,
-    _permit: StreamPermit,
 }
 
 pub(in crate::node::http) async fn listen(
@@ -69,18 +63,17 @@ pub(in crate::node::http) async fn listen(
     let listener = UntypedAgents::new(&serving.agents).listen_encoded(&id, after, options.timeout()).await?;
     let ready =
         format!("retry: {}\nevent: ready\nid: {}\ndata: {{}}\n\n", RECONNECT_AFTER.as_millis(), listener.position());
-    let messages = MessageStream { listener, show, serving: shared.serving.clone(), _permit: permit };
+    let messages = MessageStream { listener, show };
     let messages = stream::unfold(messages, |mut messages| async move { Some((messages.next().await?, messages)) });
-    Ok(respond_encoded(stream::iter([ready.into()]).chain(messages)))
+    Ok(respond_encoded(stream::iter([ready.into()]).chain(shared.until_stop(permit, messages))))
 }
 
 impl MessageStream {
-    /// Returns the next events. Returns `None` if the node is stopping, or if it cannot read the agent. The client then
-    /// reconnects, perhaps to another node that can read the agent.
+    /// Returns the next events. Returns `None` if the node cannot read the agent. The client then reconnects,
+    /// perhaps to another node that can read the agent.
     async fn next(&mut self) -> Option<Bytes> {
         let first = tokio::select! {
             next = self.listener.next() => next.ok()?,
-            _ = self.serving.wait_for(Option::is_none) => return None,
             () = tokio::time::sleep(KEEP_ALIVE) => return Some(Bytes::from_static(b":\n\n")),
         };
         let (first, mut all) = (self.event(first), Vec::new());

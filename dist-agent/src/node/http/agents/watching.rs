@@ -14,17 +14,14 @@ use dist_agent_auth::{Action, User};
 use dist_agent_core::agents::{AgentUpdate, AgentWatch};
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_json::codec::Codec;
-use dist_agent_monitor::serving::Serving;
-use dist_agent_monitor::stream_limit::{StreamKind, StreamPermit};
+use dist_agent_monitor::stream_limit::StreamKind;
 use futures_util::stream;
 use raft_kv::fingerprint;
-use tokio::sync::watch;
 
 use super::{codec, malformed};
 use crate::node::http::Shared;
 use crate::node::http::request::{AgentPath, ApiCaller, ApiPath, ApiQuery, integers};
-use crate::node::http::sse::LAST_EVENT_ID;
-use crate::node::http::sse::respond;
+use crate::node::http::sse::{LAST_EVENT_ID, respond};
 
 /// The pause before a retry when the agent could not be reached.
 const RETRY: Duration = Duration::from_secs(1);
@@ -37,9 +34,6 @@ struct WatchStream {
     /// The id of the last event that the client got before it reconnected. It is cleared once this stream sends its
     /// first event.
     known: Option<String>,
-    /// Changes to `None` when the node stops.
-    serving: watch::Receiver<Option<Arc<Serving>>>,
-    _permit: StreamPermit,
 }
 
 pub(in crate::node::http) async fn watch(
@@ -66,26 +60,18 @@ pub(in crate::node::http) async fn watch(
     // Read the first update before the stream begins, so that an error can still be reported as an HTTP status.
     let first = Some(watch.next().await?);
     let known = headers.get(LAST_EVENT_ID).and_then(|id| id.to_str().ok()).map(str::to_owned);
-    let stream = WatchStream { watch, codec, first, known, serving: shared.serving.clone(), _permit: permit };
+    let stream = WatchStream { watch, codec, first, known };
     let sent = stream::unfold(stream, |mut stream| async move { Some((stream.next().await?, stream)) });
-    Ok(respond(sent))
+    Ok(respond(shared.until_stop(permit, sent)))
 }
 
 impl WatchStream {
-    /// The next event; `None` when the node stops, or when the agent's quota (tenant) or module (type) was removed.
+    /// The next event; `None` when the agent's quota (tenant) or module (type) was removed.
     async fn next(&mut self) -> Option<sse::Event> {
         loop {
             let seen = match self.first.take() {
                 Some(first) => Ok(first),
-                None => {
-                    let Self { watch, serving, .. } = self;
-                    tokio::select! {
-                        seen = watch.next() => seen,
-                        // An error from `wait_for` means that the node has already shut down, so end the stream in that
-                        // case, too.
-                        _ = serving.wait_for(Option::is_none) => return None,
-                    }
-                }
+                None => self.watch.next().await,
             };
             match seen {
                 Ok(seen) => {

@@ -33,12 +33,8 @@ pub(super) async fn watch(
     if first.is_none() {
         keys.with_timeout(timeout / 2).list(prefix, None, 1).await?;
     }
-    let later = stream::unfold((watch, permit), |(mut watch, permit)| async move {
-        Some((watch.next().await.ok()?, (watch, permit)))
-    });
-    let mut serving = shared.serving.clone();
-    let stopped = async move { drop(serving.wait_for(Option::is_none).await) };
-    Ok(respond(stream::iter(first).chain(later).take_until(stopped).map(event)))
+    let later = stream::unfold(watch, |mut watch| async move { Some((watch.next().await.ok()?, watch)) });
+    Ok(respond(shared.until_stop(permit, stream::iter(first).chain(later)).map(event)))
 }
 
 fn event(change: KeyChange) -> Event {
