@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use dist_agent_api::Code;
 use dist_agent_api::bodies::Detail;
-use dist_agent_api::name_in;
+use dist_agent_api::{Code, name_in};
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::http_error::ApiError;
 use futures_util::future::join_all;

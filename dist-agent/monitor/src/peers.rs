@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::serving::phase;
+use crate::serving::{moving, phase};
 use crate::{Monitor, problems};
 
 /// The mailbox for these requests.
@@ -298,16 +298,11 @@ fn busiest(mut led: Vec<ShardActivity>) -> Vec<LedShard> {
 }
 
 fn led_shard(shard: ShardActivity) -> LedShard {
-    let moving = match &shard.phase {
-        Phase::Sending { transfer, .. } | Phase::Frozen { transfer, .. } => Some((transfer, false)),
-        Phase::Receiving { transfer, .. } => Some((transfer, true)),
-        Phase::Fresh | Phase::Serving { .. } | Phase::Dropped => None,
-    };
     let keyspace = shard.id.map_or(0, |id| id.keyspace);
-    let moving = moving.map(|(transfer, is_target)| MovingRange {
-        id: (keyspace, transfer.workflow),
-        is_target,
-        range: RangeRow { lower: transfer.range.lower().0, upper: transfer.range.upper().0 },
+    let moving = moving(&shard.phase).map(|(workflow, range)| MovingRange {
+        id: (keyspace, workflow),
+        is_target: matches!(shard.phase, Phase::Receiving { .. }),
+        range,
         keys: shard.moving_keys,
     });
     let (phase, load_per_second) = (phase(&shard.phase).to_owned(), shard.load_per_second);

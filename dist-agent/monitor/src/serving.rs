@@ -133,15 +133,16 @@ fn shard_row(shard: ShardInfo) -> ShardRow {
         bytes: stats.map(|stats| stats.bytes),
         load: stats.map(|stats| stats.load),
         phase: stats.map_or("unknown", |stats| phase(&stats.phase)).into(),
-        moving: stats.and_then(|stats| moving(&stats.phase)),
+        moving: stats.and_then(|stats| moving(&stats.phase)).map(|(_, range)| range),
         group: shard.group,
     }
 }
 
-fn moving(phase: &Phase) -> Option<RangeRow> {
+/// Returns the id and the range of the move in which a shard takes part.
+pub(crate) fn moving(phase: &Phase) -> Option<(u64, RangeRow)> {
     match phase {
         Phase::Receiving { transfer, .. } | Phase::Sending { transfer, .. } | Phase::Frozen { transfer, .. } => {
-            Some(RangeRow { lower: transfer.range.lower().0, upper: transfer.range.upper().0 })
+            Some((transfer.workflow, RangeRow { lower: transfer.range.lower().0, upper: transfer.range.upper().0 }))
         }
         Phase::Fresh | Phase::Serving { .. } | Phase::Dropped => None,
     }

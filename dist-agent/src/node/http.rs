@@ -34,8 +34,6 @@ use std::pin::pin;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-use futures_util::{Stream, StreamExt as _};
-use dist_agent_monitor::stream_limit::StreamPermit;
 use axum::Router;
 use axum::extract::{MatchedPath, Request, State};
 use axum::handler::Handler;
@@ -51,7 +49,9 @@ use dist_agent_json::codec::Codecs;
 use dist_agent_json::methods::add_to_openapi;
 use dist_agent_json::searches::describe_state;
 use dist_agent_monitor::serving::Serving;
+use dist_agent_monitor::stream_limit::StreamPermit;
 use dist_agent_monitor::{Monitor, count_request};
+use futures_util::{Stream, StreamExt as _};
 use metrics_exporter_prometheus::PrometheusHandle;
 use raft_fleet::Fleet;
 use tokio::sync::watch;

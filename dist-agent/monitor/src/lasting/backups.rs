@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use dist_agent_api::Location;
 use dist_agent_api::bodies::{BackupSchedule, BackupStatus, LastBackup, Problem, Severity};
 use dist_agent_api::time::time_text;
-use dist_agent_api::uptime;
+use dist_agent_api::{Location, uptime};
 use dist_agent_core::quotas::state::{Backups, Schedule, StoredBackup};
 use rafted_value::LogTime;
 

@@ -108,15 +108,10 @@ pub(crate) fn process_metrics(started_at: SystemTime) -> Vec<(&'static str, f64)
     all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
 }
 
-#[cfg(target_os = "linux")]
+/// Only Linux has this folder.
 fn open_files() -> Option<usize> {
     // Do not count the descriptor that `read_dir` itself has opened.
     Some(std::fs::read_dir("/proc/self/fd").ok()?.count().saturating_sub(1))
-}
-
-#[cfg(not(target_os = "linux"))]
-fn open_files() -> Option<usize> {
-    None
 }
 
 #[cfg(unix)]

@@ -1,6 +1,5 @@
 //! The routes that show the results of the node's [`Monitor`](dist_agent_monitor::Monitor).
 
-use dist_agent_monitor::stream_limit::StreamKind;
 use axum::extract::State;
 use axum::http::{HeaderMap, header};
 use axum::response::sse::Event;
@@ -10,6 +9,7 @@ use dist_agent_api::bodies::{
     AllShards, EventsQuery, FailureList, Health, Hot, MAX_PAGE, RecentEvents, Stats, StatsQuery,
 };
 use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_monitor::stream_limit::StreamKind;
 use futures_util::stream;
 
 use super::Shared;
