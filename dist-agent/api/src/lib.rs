@@ -15,8 +15,13 @@ pub mod bodies;
 mod command_name;
 pub mod headers;
 #[cfg(feature = "time")]
+pub mod duration;
+#[cfg(feature = "time")]
 pub mod time;
 mod hex;
+mod size;
+mod own_name;
+mod paths;
 mod location;
 pub mod conversion;
 mod refusal;
@@ -26,6 +31,7 @@ mod uptime;
 
 pub use crate::hex::{from_hex, to_hex};
 pub use crate::location::{Location, without_secrets};
+pub use crate::paths::{has_credentials, slip};
 pub use crate::{code::Code, refusal::RefusalReason, role::Role, uptime::uptime};
 #[cfg(feature = "json")]
 pub use crate::{
@@ -33,6 +39,7 @@ pub use crate::{
     openapi::{definition_name, openapi, portable_schema},
     route::{Call, Endpoint, Route, escaped},
 };
+pub use crate::{own_name::own_name, size::size};
 
 /// The minimum length of a client's token. A shorter token could be guessed.
 pub const MIN_TOKEN_BYTES: usize = 16;

@@ -10,7 +10,6 @@ use std::io::{self, BufRead, BufReader, IsTerminal as _, Read, Seek as _};
 use std::path::{Path, PathBuf};
 
 use dist_agent_core::node_support::backup::{self, BLOCK_HEAD_BYTES, Block, FormatError, HEAD_BYTES, SealCheck};
-use dist_agent_core::node_support::location;
 use flate2::read::MultiGzDecoder;
 
 use self::temporary::Temporary;
@@ -52,7 +51,7 @@ impl BackupFile {
             }
         }
         let failed = |error: io::Error| file_error(path, &error);
-        let with_slip = |error| match location::slip(path) {
+        let with_slip = |error| match dist_agent_api::slip(path) {
             Some(slip) => file_error(path, &format!("{error}; {slip}")),
             None => failed(error),
         };

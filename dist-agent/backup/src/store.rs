@@ -14,8 +14,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use std::{fmt, io};
 
-use dist_agent_api::Location;
-use dist_agent_core::node_support::location::slip;
+use dist_agent_api::{Location, slip};
 
 pub use self::memory::Memory;
 

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use dist_agent_api::Location;
+use dist_agent_api::duration::duration;
 use dist_agent_api::headers::HIGHEST_MAX_AGE;
 use dist_agent_core::blob::LIFETIMES;
-use dist_agent_core::node_support::duration::duration;
 
 pub(crate) use self::backups::{AddArgs, BackupsCommand, Keep, RepositoryArgs};
 pub(crate) use self::export::ExportArgs;

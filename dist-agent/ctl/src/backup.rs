@@ -8,10 +8,10 @@ use std::io::{self, BufWriter, IntoInnerError, IsTerminal as _};
 use std::path::{Path, PathBuf};
 
 use dist_agent_api::time::time_text;
+use dist_agent_api::{Location, has_credentials, slip};
 use dist_agent_backup::saving::{self, Saved, Wanted};
 use dist_agent_backup::syncing::{SyncingWriter, sync};
 use dist_agent_backup::{Error, file_error, store};
-use dist_agent_core::node_support::location::{Location, has_credentials, slip};
 use dist_agent_dev::signals;
 use serde_json::json;
 

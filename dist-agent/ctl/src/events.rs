@@ -8,9 +8,8 @@ use std::ops::ControlFlow;
 use std::thread;
 
 use dist_agent_api::bodies::{AgentEvent, EventBody};
-use dist_agent_api::routes;
+use dist_agent_api::{own_name, routes};
 use dist_agent_client::{Event, Seen};
-use dist_agent_core::node_support::own_name::own_name;
 use serde_json::Value;
 use serde_json::value::RawValue;
 

@@ -8,14 +8,13 @@ use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Write as _};
 use std::path::Path;
 
-use dist_agent_api::routes;
 use dist_agent_api::time::time_text;
+use dist_agent_api::{Location, has_credentials, routes};
 use dist_agent_backup::export::{self, Content, Exported, Program};
 use dist_agent_backup::file::BackupFile;
 use dist_agent_backup::restore::Only;
 use dist_agent_backup::restore::point::Selection;
 use dist_agent_backup::{Error, file_error};
-use dist_agent_core::node_support::location::{Location, has_credentials};
 use dist_agent_core::stored::message::AGENTS_KEYSPACE;
 use dist_agent_dev::signals;
 use serde::Deserialize;

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use dist_agent_api::bodies::{KeepHistory, KeepHistoryQuery, PageQuery};
+use dist_agent_api::duration::{OFF, history_duration, shown_history_duration};
 use dist_agent_api::routes;
 use dist_agent_api::time::duration_in_words;
 use dist_agent_client::Request;
 use dist_agent_core::agents::history::ALL_MODULES;
-use dist_agent_core::node_support::duration::{OFF, history_duration, shown_history_duration};
 use dist_agent_dev::table::for_terminal;
 
 use super::{Answer, Client, CtlError, changes, confirmation, print_item};

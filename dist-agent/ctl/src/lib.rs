@@ -54,10 +54,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dist_agent_api::bodies::{Detail, Force};
-use dist_agent_api::{Code, routes};
+use dist_agent_api::{Code, own_name, routes};
 use dist_agent_backup::export::Program;
 use dist_agent_core::error::IdempotencyKey;
-use dist_agent_core::node_support::own_name::own_name;
 use dist_agent_core::node_support::text_file::FileError;
 use dist_agent_core::state_machine::registry::{RegisterError, Registry};
 use dist_agent_dev::signals;

@@ -7,13 +7,13 @@ use std::thread::{self, Scope};
 use std::time::{Duration, Instant};
 
 use dist_agent_api::bodies::KeepHistory;
+use dist_agent_api::duration::shown_history_duration;
 use dist_agent_api::headers::NEXT_CURSOR;
 use dist_agent_api::{Code, routes};
 use dist_agent_backup::Error;
 use dist_agent_backup::nodes::{Nodes, Reply, Request, Ticket};
 use dist_agent_backup::restore::keep_text;
 use dist_agent_client::{Request as HttpRequest, Waits};
-use dist_agent_core::node_support::duration::shown_history_duration;
 use dist_agent_dev::table::for_terminal;
 
 use crate::requests::failed;

@@ -12,9 +12,9 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use dist_agent_api::headers::Header;
+use dist_agent_api::own_name;
 use dist_agent_client::{Problem, Request};
 use dist_agent_core::error::IdempotencyKey;
-use dist_agent_core::node_support::own_name::own_name;
 
 use super::requests::{Answered, failed};
 use super::{Client, CtlError};

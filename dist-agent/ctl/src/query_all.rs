@@ -8,9 +8,8 @@ use std::sync::mpsc;
 use std::time::Instant;
 
 use dist_agent_api::bodies::{Answers, KeyAnswer, PageQuery};
-use dist_agent_api::routes;
+use dist_agent_api::{own_name, routes};
 use dist_agent_client::Request;
-use dist_agent_core::node_support::own_name::own_name;
 use dist_agent_core::selecting::number::Number;
 use serde_json::value::RawValue;
 

@@ -7,10 +7,9 @@ use std::time::{Duration, Instant};
 
 use dist_agent_api::bodies::Body;
 use dist_agent_api::headers::Header;
-use dist_agent_api::{Call, Code, routes};
+use dist_agent_api::{Call, Code, own_name, routes};
 use dist_agent_client::{Kind, Problem, Request, Seen, Waits};
 use dist_agent_core::error::IdempotencyKey;
-use dist_agent_core::node_support::own_name::own_name;
 use serde_json::Value;
 
 use super::{Answer, Client, CtlError};

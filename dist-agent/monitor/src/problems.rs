@@ -18,6 +18,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use dist_agent_api::bodies::{Problem, Severity};
+use dist_agent_api::own_name;
 use dist_agent_api::time::rfc3339;
 use dist_agent_auth::followed_file::not_reloaded;
 use dist_agent_core::agents::LocalAgents;
@@ -25,7 +26,6 @@ use dist_agent_core::agents::data_limit::{FullNode, Size, full_nodes};
 use dist_agent_core::agents::nodes::modules_of;
 use dist_agent_core::agents::usage_reporter::FailingReports;
 use dist_agent_core::caller::Caller;
-use dist_agent_core::node_support::own_name::own_name;
 use dist_agent_core::state_machine::local_state::failed_timeouts::FailedTimeout;
 use dist_agent_core::stored::timers::TIMEOUT_RETRY_AFTER;
 use raft_fleet::info::{GroupInfo, ListedNode, NodeState, UpgradeInfo};

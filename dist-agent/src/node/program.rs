@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use clap::CommandFactory as _;
 use clap::error::ErrorKind;
+use dist_agent_api::own_name;
 use dist_agent_app::pool::PoolConfig;
 use dist_agent_app::versions::TypeRecord;
-use dist_agent_core::node_support::own_name::own_name;
 use dist_agent_core::state_machine::registry::{RegisterError, Registry};
 use metrics_exporter_prometheus::PrometheusHandle;
 use raft_fleet::{FleetError, NodeFailure};

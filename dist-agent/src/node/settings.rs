@@ -20,12 +20,11 @@ use std::time::Duration;
 
 use clap::builder::BoolishValueParser;
 use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
+use dist_agent_api::duration::duration;
+use dist_agent_api::own_name;
 use dist_agent_core::config::{AgentsConfig, ConfigError};
 use dist_agent_core::id::check_name;
 use dist_agent_core::memory_limit::default_max_memory;
-use dist_agent_core::node_support::duration::duration;
-use dist_agent_core::node_support::location;
-use dist_agent_core::node_support::own_name::own_name;
 use dist_agent_ctl::arguments::{CtlArgs, Output};
 use dist_agent_dev::nodes::NODES_VARIABLE;
 use raft_fleet::FleetConfig;
@@ -339,7 +338,7 @@ impl NodeArgs {
 
     /// Describes the settings that are valid, but were probably meant differently.
     pub(crate) fn slips(&self) -> impl Iterator<Item = String> {
-        let data_dir = self.data_dir.as_deref().and_then(location::slip).map(|slip| format!("--data-dir {slip}"));
+        let data_dir = self.data_dir.as_deref().and_then(dist_agent_api::slip).map(|slip| format!("--data-dir {slip}"));
         data_dir.into_iter().chain(times::release_after_slip(self.release_after))
     }
 

@@ -19,9 +19,6 @@ pub(super) use self::requests::settings_and_time;
 /// Stands for all modules that have no setting of their own.
 pub const ALL_MODULES: &str = raft_kv::ALL_GROUPS;
 
-/// The longest time for which a history can be kept.
-pub const MAX_KEPT_FOR: Duration = Duration::from_secs(10 * 366 * 24 * 3_600);
-
 /// The maximum number of changes or agents in a page.
 pub const MAX_PAGE: u32 = 1_000;
 

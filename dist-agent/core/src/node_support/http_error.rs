@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use dist_agent_api::bodies::{Detail, ErrorBody, REMEMBERED_NOTE};
-use dist_agent_api::{Code, RefusalReason};
+use dist_agent_api::{Code, RefusalReason, own_name};
 use raft_fleet::disaster_recovery::RecoverError;
 use raft_fleet::{NodeError, UpgradeRefused};
 use raft_kv::{KeyedValue as _, KvError};
@@ -16,7 +16,6 @@ use crate::caller::Caller;
 use crate::error::refusal::Refused;
 use crate::error::{AgentError, IdempotencyKeyError};
 use crate::id::IdError;
-use crate::node_support::own_name::own_name;
 
 /// The default for `Retry-After`, used if the error does not specify a retry delay.
 const RETRY_AFTER: Duration = Duration::from_secs(1);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use dist_agent_api::Location;
-use dist_agent_core::node_support::duration::duration;
+use dist_agent_api::duration::duration;
 
 /// The subcommands of `ctl backups`.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]

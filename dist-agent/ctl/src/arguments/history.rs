@@ -4,8 +4,8 @@ use std::time::SystemTime;
 
 use clap::{Args, Subcommand};
 use dist_agent_api::bodies::CAUSES;
+use dist_agent_api::duration::history_duration;
 use dist_agent_api::time::read_time;
-use dist_agent_core::node_support::duration::history_duration;
 
 use super::requests::AgentName;
 

@@ -1,9 +1,9 @@
 //! The arguments of `ctl quota`.
 
 use clap::Subcommand;
+use dist_agent_api::size;
 use dist_agent_core::Rate;
 use dist_agent_core::node_support::rate;
-use dist_agent_core::node_support::size::size;
 
 /// The subcommands of `ctl quota`.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
+use dist_agent_api::duration::retention;
 use dist_agent_core::error::IdempotencyKey;
-use dist_agent_core::node_support::duration::retention;
 use raft_kv::limits::{MAX_KEPT_FOR, MIN_KEPT_FOR};
 
 use super::ranking::Ranking;

@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 
-use dist_agent_core::node_support::own_name::own_name;
+use dist_agent_api::own_name;
 use dist_agent_core::node_support::text_file::{self, FileError};
 use raft_fleet::disaster_recovery::{
     ClusterRecovered, ClusterRecoveryPlan, ClusterReport, OfflineError, ParsePlanError, cluster_report,

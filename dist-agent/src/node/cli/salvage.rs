@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use dist_agent_api::own_name;
 use dist_agent_api::time::rfc3339;
 use dist_agent_core::node_support::backup::{BLOCK_HEAD_BYTES, Block, Sealer};
-use dist_agent_core::node_support::own_name::own_name;
 use dist_agent_core::node_support::quota_limits::SavedQuota;
 use dist_agent_core::node_support::salvage::{Output, Totals, save};
 use dist_agent_core::quotas::client::Quota;

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 
-use dist_agent_core::node_support::own_name::own_name;
+use dist_agent_api::own_name;
 use dist_agent_ctl::arguments::Output;
 use dist_agent_ctl::table;
 use rafted_value::error::StoreError;

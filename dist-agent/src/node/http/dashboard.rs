@@ -5,9 +5,8 @@ use std::sync::LazyLock;
 
 use axum::http::{HeaderMap, Uri, header};
 use axum::response::{IntoResponse as _, Response};
-use dist_agent_api::Code;
+use dist_agent_api::{Code, own_name};
 use dist_agent_core::node_support::http_error::ApiError;
-use dist_agent_core::node_support::own_name::own_name;
 
 /// The Content Security Policy. The page may run only code from its own files, may not turn strings into HTML, and may
 /// not connect to other hosts. Other pages may not embed it in a frame, because they could trick the user into a click

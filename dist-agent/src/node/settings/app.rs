@@ -4,9 +4,9 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use clap::Args;
+use dist_agent_api::duration::duration;
+use dist_agent_api::size;
 use dist_agent_app::pool::PoolConfig;
-use dist_agent_core::node_support::duration::duration;
-use dist_agent_core::node_support::size::size;
 
 /// Queries may use all runners but one, so they need a second one.
 const RUNNERS: RangeInclusive<usize> = 2..=64;

@@ -8,11 +8,10 @@ use std::time::Duration;
 use clap::builder::TypedValueParser;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, Args, Command};
-use dist_agent_api::Location;
+use dist_agent_api::duration::duration;
+use dist_agent_api::{Location, size};
 use dist_agent_core::config::{AgentsConfig, ConfigError, MAX_BATCH_ITEMS};
 use dist_agent_core::id::check_name;
-use dist_agent_core::node_support::duration::duration;
-use dist_agent_core::node_support::size::size;
 
 use super::sink_url::SinkUrl;
 

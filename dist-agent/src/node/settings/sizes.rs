@@ -1,8 +1,8 @@
 //! Parses sizes on the command line, such as `512MiB` or `10GiB`.
 
+pub(super) use dist_agent_api::size;
 use dist_agent_core::config::AgentsConfig;
 use dist_agent_core::memory_limit::MIN_MAX_MEMORY_BYTES;
-pub(super) use dist_agent_core::node_support::size::size;
 
 pub(super) fn max_memory(given: &str) -> Result<u64, String> {
     let allowed = Some(size(given)?).filter(|bytes| *bytes >= MIN_MAX_MEMORY_BYTES);

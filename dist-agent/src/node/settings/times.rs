@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use dist_agent_api::duration::duration;
 use dist_agent_api::time::duration_in_words;
 use dist_agent_core::config::AgentsConfig;
-use dist_agent_core::node_support::duration::duration;
 use raft_fleet::FleetConfig;
 
 /// How long a Raft group must be without commands before it hibernates (stops sending messages). `None` means never.

@@ -3,12 +3,13 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use dist_agent_api::duration::MAX_KEPT_FOR;
 use dist_agent_api::time::rfc3339;
 use raft_kv::{Keyspace, fingerprint, first_version_after, time_of_version};
 use rafted_value::{Backoff, LogTime, deadline_in, decode, encode_to_vec};
 use tokio::time::Instant;
 
-use crate::agents::history::{ALL_MODULES, Change, MAX_KEPT_FOR, MAX_PAGE, Page, Plan, Setting};
+use crate::agents::history::{ALL_MODULES, Change, MAX_PAGE, Page, Plan, Setting};
 use crate::agents::nodes::Nodes;
 use crate::agents::replies::refusal;
 use crate::agents::retiring::Retirements;

@@ -15,11 +15,11 @@ use dist_agent_api::bodies::{
     HistoryUsageQuery, KeepHistory, KeepHistoryQuery, PageQuery, Rewind, RewindOutcome, RewindPlan, RewindQuery,
     RewindResult,
 };
+use dist_agent_api::duration::{OFF, history_duration};
 use dist_agent_api::time::{duration_text, rfc3339};
 use dist_agent_core::agents::Histories;
 use dist_agent_core::agents::history::{ALL_MODULES, Change, MAX_PAGE, Plan, Setting};
 use dist_agent_core::id::AgentId;
-use dist_agent_core::node_support::duration::{OFF, history_duration};
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::history::{Cause, Rewound};
 use dist_agent_json::changes::{ChangeWriter, cause_name};

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-pub use dist_agent_api::Location;
+use crate::location::Location;
 
 /// If a path was probably not meant as it is written, returns the cause and the remedy.
 pub fn slip(path: &Path) -> Option<String> {

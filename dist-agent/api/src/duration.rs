@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use dist_agent_api::time::{span, split_while};
+use crate::time::{span, split_while};
 
-use crate::agents::history::MAX_KEPT_FOR;
+/// The longest time for which a history can be kept.
+pub const MAX_KEPT_FOR: Duration = Duration::from_secs(10 * 366 * 24 * 3_600);
 
 /// The word that switches a history off.
 pub const OFF: &str = "off";
