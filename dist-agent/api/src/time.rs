@@ -77,12 +77,12 @@ pub fn read_time(given: &str, now: SystemTime) -> Result<u64, String> {
 }
 
 /// Splits a text after the characters at its start that fit.
-pub fn split_while(text: &str, fits: impl Fn(&char) -> bool) -> (&str, &str) {
+pub(crate) fn split_while(text: &str, fits: impl Fn(&char) -> bool) -> (&str, &str) {
     text.split_at(text.find(|character| !fits(&character)).unwrap_or(text.len()))
 }
 
 /// Parses a length of time such as `1h 30m`, in milliseconds.
-pub fn span(mut text: &str) -> Option<u64> {
+pub(crate) fn span(mut text: &str) -> Option<u64> {
     let mut total = 0_u64;
     loop {
         let (count, rest) = split_while(text, char::is_ascii_digit);

@@ -1,7 +1,8 @@
 //! Counts the items in blocks.
 
-use dist_agent_core::node_support::backup::Block;
 use serde::Serialize;
+
+use crate::format::Block;
 
 /// The number of items of each kind.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize)]

@@ -11,13 +11,13 @@ use std::path::Path;
 use dist_agent_core::agents::saved_json::Exporter;
 use dist_agent_core::agents::{self, CELL_VERSIONS};
 use dist_agent_core::id::AgentId;
-use dist_agent_core::node_support::backup::Block;
 use dist_agent_core::state_machine::registry::{Registry, SavedTypes};
 
 pub use self::tables::Content;
 use self::tables::Tables;
 use crate::Error;
 use crate::file::{BackupFile, Meter};
+use crate::format::Block;
 use crate::nodes::Nodes;
 use crate::restore::{Failures, Only, RowPages};
 use crate::saving::{self, Wanted};

@@ -9,10 +9,10 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, IsTerminal as _, Read, Seek as _};
 use std::path::{Path, PathBuf};
 
-use dist_agent_core::node_support::backup::{self, BLOCK_HEAD_BYTES, Block, FormatError, HEAD_BYTES, SealCheck};
 use flate2::read::MultiGzDecoder;
 
 use self::temporary::Temporary;
+use crate::format::{self, BLOCK_HEAD_BYTES, Block, FormatError, HEAD_BYTES, SealCheck};
 use crate::{Error, file_error};
 
 /// The highest value of `zstd --long`. Only a file that was written with it needs that much memory.
@@ -60,7 +60,7 @@ impl BackupFile {
         if !found.is_file() {
             return Self::of_pipe(path, &mut file, meter);
         }
-        let is_plain = read_start(&mut file).map_err(failed)?.starts_with(&backup::head());
+        let is_plain = read_start(&mut file).map_err(failed)?.starts_with(&format::head());
         Ok(Self { name: path.to_owned(), file, bytes: Cell::new(is_plain.then_some(found.len())), meter })
     }
 
@@ -71,7 +71,7 @@ impl BackupFile {
     /// Makes a temporary file. `fill` provides all blocks except for the end marker.
     pub fn copy(name: &Path, meter: Meter, fill: impl FnOnce(Take<'_>) -> Result<(), Error>) -> Result<Self, Error> {
         let (mut copy, mut progress) = (Temporary::new(&std::env::temp_dir())?, meter("fetched", None));
-        copy.write(&backup::head())?;
+        copy.write(&format::head())?;
         fill(&mut |block: Block, bytes: &[u8]| {
             progress(&block, bytes.len());
             copy.write(bytes)
@@ -125,7 +125,7 @@ pub(crate) fn read(name: &Path, input: &mut dyn Read, take: Take<'_>) -> Result<
     loop {
         let mut head = [0; BLOCK_HEAD_BYTES];
         input.read_exact(&mut head).map_err(|error| unreadable(at, error))?;
-        let length = backup::block_bytes(head).map_err(|error| wrong(at, &error))?;
+        let length = format::block_bytes(head).map_err(|error| wrong(at, &error))?;
         let mut bytes = vec![0; BLOCK_HEAD_BYTES + length];
         bytes[..BLOCK_HEAD_BYTES].copy_from_slice(&head);
         input.read_exact(&mut bytes[BLOCK_HEAD_BYTES..]).map_err(|error| unreadable(at, error))?;
@@ -172,7 +172,7 @@ fn read_start(input: &mut dyn Read) -> io::Result<Vec<u8>> {
 }
 
 fn check_start(start: &[u8]) -> Result<(), String> {
-    backup::check_head(start).map_err(|error| match error {
+    format::check_head(start).map_err(|error| match error {
         _ if start.is_empty() => "it is empty, and so not a dist-agent backup: check the command that wrote it".into(),
         FormatError::OtherKind { .. } => format!(
             "{error}; give the unchanged file, which may be compressed with gzip or zstd. Unpack or decrypt any other \
@@ -228,7 +228,7 @@ mod tests {
     #[test]
     fn a_compressed_backup_is_read_only_if_it_is_whole() {
         let keys = Block::Keys { keyspace: "k".into(), keys: vec![("a".into(), vec![7; 1_000])] }.to_bytes();
-        let whole = [backup::head(), keys, Block::End.to_bytes()].concat();
+        let whole = [format::head(), keys, Block::End.to_bytes()].concat();
         for pack in [with_gzip, with_zstd] {
             let packed = pack(&whole);
             assert_eq!(blocks(&packed), Ok(1));
@@ -246,7 +246,7 @@ mod tests {
     #[test]
     fn a_file_is_read_completely_or_the_error_names_the_offset() {
         let keys = Block::Keys { keyspace: "k".into(), keys: vec![("a".into(), vec![7; 100])] }.to_bytes();
-        let whole = [backup::head(), keys.clone(), keys, Block::End.to_bytes()].concat();
+        let whole = [format::head(), keys.clone(), keys, Block::End.to_bytes()].concat();
         assert_eq!(blocks(&whole), Ok(2));
         let second = HEAD_BYTES + (whole.len() - HEAD_BYTES - Block::End.to_bytes().len()) / 2;
         let mut damaged = whole.clone();
@@ -264,7 +264,7 @@ mod tests {
 
     /// Returns the first seal, three blocks, the second seal and the end.
     fn sealed(value: u8) -> Vec<Vec<u8>> {
-        let (mut sealer, mut start) = backup::Sealer::begin(None);
+        let (mut sealer, mut start) = format::Sealer::begin(None);
         let keys = |key: &str| Block::Keys { keyspace: "k".into(), keys: vec![(key.into(), vec![value])] }.to_bytes();
         let content = ["a", "b", "c"].map(keys);
         content.iter().for_each(|block| sealer.add(block));
@@ -275,7 +275,7 @@ mod tests {
 
     #[test]
     fn a_missing_repeated_reordered_or_foreign_block_is_refused() {
-        let read = |all: &[Vec<u8>]| blocks(&[backup::head(), all.concat()].concat());
+        let read = |all: &[Vec<u8>]| blocks(&[format::head(), all.concat()].concat());
         let (whole, other) = (sealed(1), sealed(2));
         let unsealed = [&other[1..4], &other[5..]].concat();
         assert_eq!((read(&whole), read(&unsealed)), (Ok(3), Ok(3)));
@@ -299,7 +299,7 @@ mod tests {
 
     #[test]
     fn the_error_for_a_packed_converted_or_appended_backup_has_a_remedy() {
-        let whole = [backup::head(), Block::End.to_bytes()].concat();
+        let whole = [format::head(), Block::End.to_bytes()].concat();
         let utf_16 = [0xff, 0xfe].into_iter().chain(whole.iter().flat_map(|byte| [*byte, 0])).collect();
         let rows = [
             (b"\xfd7zXZ\0".to_vec(), "compressed with gzip or zstd"),

@@ -6,11 +6,11 @@ use std::io::Read as _;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use dist_agent_core::node_support::backup::{self, BLOCK_HEAD_BYTES, Block};
 use rafted_value::blocks::frame;
 use serde_json::json;
 
 use crate::damage::{self, Parts};
+use crate::format::{self, BLOCK_HEAD_BYTES, Block};
 use crate::points::{self, Layer, sample};
 use crate::repository::{Manifest, Name, layers};
 use crate::store::{Memory, Store as _};
@@ -23,7 +23,7 @@ static BODIES: LazyLock<Parts> =
 /// The mode of a script also selects the compression.
 fn read_backup(script: &[u8]) -> Option<Vec<Block>> {
     let seal = |bodies: &[Vec<u8>]| {
-        let plain = Vec::from_iter(backup::head().into_iter().chain(bodies.iter().flat_map(|body| frame(body))));
+        let plain = Vec::from_iter(format::head().into_iter().chain(bodies.iter().flat_map(|body| frame(body))));
         let mut packed = Vec::new();
         match script.first().map(|mode| mode / 2 % 8) {
             Some(6) => _ = flate2::read::GzEncoder::new(&plain[..], <_>::default()).read_to_end(&mut packed).unwrap(),

@@ -13,6 +13,7 @@ macro_rules! eprintln {
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 pub mod serving;
+pub mod salvage;
 pub mod export;
 pub mod restore;
 pub mod saving;
@@ -24,6 +25,7 @@ pub mod store;
 pub mod nodes;
 pub mod value_page;
 mod counts;
+pub mod format;
 pub mod syncing;
 mod error;
 #[cfg(any(test, fuzzing))]

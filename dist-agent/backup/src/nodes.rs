@@ -9,9 +9,9 @@ use dist_agent_api::bodies::{
     RestoreState, SavedRowsQuery, SavedValuesQuery, TakeCheckpoint, TakenCheckpoint,
 };
 use dist_agent_core::id::AgentId;
-use dist_agent_core::node_support::backup::{Block, Histories};
 
 use crate::Error;
+use crate::format::{Block, Histories};
 
 /// How long a backup retries one request, for instance while a node restarts.
 pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use dist_agent_api::bodies::BackupQuery;
 use dist_agent_core::agents::{self, MAX_RESTORED_BYTES};
-use dist_agent_core::node_support::backup::{Block, Sealer};
 
+use crate::format::{Block, Sealer};
 use crate::nodes::{Nodes, RETRY_TIMEOUT, Request, missing_cursor};
 use crate::repository::{self, Added, Origin};
 use crate::store::Store;

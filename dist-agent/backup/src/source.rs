@@ -14,10 +14,10 @@ use std::time::Duration;
 use dist_agent_api::bodies::{
     BackupQuery, CHECKPOINT_LEASE, KeepCheckpoint, SavedRowsQuery, TakeCheckpoint, TakenCheckpoint,
 };
-use dist_agent_core::node_support::backup::Block;
 
 use self::lanes::Lanes;
 use crate::Error;
+use crate::format::Block;
 use crate::nodes::{Nodes, PAUSE, REPORT_AFTER, RETRY_TIMEOUT, Reply, Request, missing_cursor, unexpected};
 use crate::points::{Blocks, Marks, Pages};
 use crate::repository::Origin;

@@ -5,8 +5,6 @@
 pub mod quota_limits;
 pub mod http_caller;
 pub mod http_error;
-pub mod salvage;
-pub mod backup;
 pub mod text_file;
 pub mod stored_reply;
 pub mod rate;

@@ -3,7 +3,7 @@
 use std::io::{BufReader, Write as _};
 use std::net::TcpListener;
 
-use dist_agent_core::node_support::backup::{self, Block};
+use dist_agent_backup::format::{self, Block};
 use serde_json::{Value, json};
 
 use crate::support::{Client, Cluster, START, ctl, read_request, run, until};
@@ -110,6 +110,6 @@ fn a_backup_is_reported_after_it_is_stored_and_succeeds_if_the_report_fails() {
     let (code, text) = run(&["ctl", "--http", &address, "backup", file.to_str().unwrap()]);
     assert_eq!((code, text.contains("the backup is stored, but")), (0, true), "{text}");
     until(START, "the backup is reported", || node.is_finished());
-    let (sealer, start) = backup::Sealer::begin(None);
+    let (sealer, start) = format::Sealer::begin(None);
     assert_eq!(node.join().unwrap().unwrap().unwrap(), [start, sealer.finish()].concat());
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use dist_agent_core::node_support::backup::{self, BLOCK_HEAD_BYTES, Block, HEAD_BYTES};
+use dist_agent_backup::format::{self, BLOCK_HEAD_BYTES, Block, HEAD_BYTES};
 use serde_json::Value;
 use tempfile::TempDir;
 pub use testkit::{Process, example, free_tcp, free_udp, number_from, wait::until};
@@ -411,7 +411,7 @@ pub fn split_backup(file: impl AsRef<Path>) -> Vec<Vec<u8>> {
     let bytes = std::fs::read(file).unwrap();
     let (mut rest, mut all) = (&bytes[HEAD_BYTES..], Vec::new());
     while let Some(head) = rest.first_chunk() {
-        all.push(rest.split_off(..BLOCK_HEAD_BYTES + backup::block_bytes(*head).unwrap()).unwrap().to_vec());
+        all.push(rest.split_off(..BLOCK_HEAD_BYTES + format::block_bytes(*head).unwrap()).unwrap().to_vec());
     }
     all
 }
@@ -423,5 +423,5 @@ pub fn read_backup(file: impl AsRef<Path>) -> Vec<Block> {
 
 /// Writes a backup file as earlier releases did.
 pub fn write_unsealed_backup(file: impl AsRef<Path>, blocks: &[Block]) {
-    std::fs::write(file, [backup::head(), blocks.iter().flat_map(Block::to_bytes).collect()].concat()).unwrap();
+    std::fs::write(file, [format::head(), blocks.iter().flat_map(Block::to_bytes).collect()].concat()).unwrap();
 }

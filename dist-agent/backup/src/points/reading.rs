@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::mem::take;
 
 use dist_agent_core::agents::CELL_VERSION;
-use dist_agent_core::node_support::backup::{Block, SavedKey};
 use raft_kv::RowBatch;
 
 use super::error::PointError;
@@ -12,6 +11,7 @@ use super::layer::Layer;
 use super::layout::*;
 use super::merging::Merge;
 use super::pieces::assemble;
+use crate::format::{Block, SavedKey};
 use crate::store::Store;
 
 // Blocks have about the sizes that nodes give them. A larger item gets a block of its own.

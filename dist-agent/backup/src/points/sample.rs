@@ -3,7 +3,6 @@
 
 use dist_agent_core::agents::CELL_VERSION;
 use dist_agent_core::agents::saved_rows::MissingPart;
-use dist_agent_core::node_support::backup::Block;
 use raft_kv::RowBatch;
 use rafted_value::blocks::put;
 
@@ -13,6 +12,7 @@ use super::objects::SeriesWriter;
 use super::pieces::MAX_WHOLE_BYTES;
 use super::writing::{self, Blocks, Pages};
 use crate::Error;
+use crate::format::Block;
 use crate::store::Store;
 
 /// Small enough that each series of a full point has several objects.

@@ -2,7 +2,6 @@
 
 mod model;
 
-use dist_agent_core::node_support::backup::Block;
 use raft_kv::KeyHash;
 
 use self::model::{Cluster, Content, Nodes};
@@ -10,6 +9,7 @@ use super::layer::Digest;
 use super::layout::entry_name;
 use super::reading::BLOCK_BYTES;
 use super::*;
+use crate::format::Block;
 use crate::store::Memory;
 
 /// Two keys with the same hash. A million keys have about 100 such pairs.

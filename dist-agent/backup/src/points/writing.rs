@@ -4,7 +4,6 @@ use std::mem::take;
 
 use dist_agent_core::agents::saved_rows::{MissingPart, missing_parts};
 use dist_agent_core::agents::{CELL_VERSIONS, MAX_RESTORED_BYTES, too_large};
-use dist_agent_core::node_support::backup::Block;
 use dist_agent_core::stored::message::AGENTS_KEYSPACE;
 use raft_kv::RowBatch;
 
@@ -16,6 +15,7 @@ use super::pieces::{self, MAX_WHOLE_BYTES};
 use super::sorting::Sorter;
 use crate::Counts;
 use crate::Error;
+use crate::format::Block;
 use crate::store::Store;
 use crate::value_page::{Item, ValuePage};
 

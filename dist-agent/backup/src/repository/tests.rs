@@ -6,12 +6,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 use std::{fmt, io};
 
-use dist_agent_core::node_support::backup::Block;
-
 use super::manifest::checksum;
 use super::name::{DATA, Entry};
 use super::{Catalogue, Choice, DAY, Name, Origin, Remover, Retention, Summary, TakeOver, Wanted};
 use super::{add, chain, layers, verify};
+use crate::format::Block;
 use crate::store::{Memory, Object, Store};
 use crate::{Error, points};
 

@@ -6,7 +6,8 @@ use std::time::Duration;
 use dist_agent_api::duration::OFF;
 use dist_agent_api::time::duration_text;
 use dist_agent_core::agents::history::ALL_MODULES;
-use dist_agent_core::node_support::backup::Histories;
+
+use crate::format::Histories;
 
 /// A saved setting that differs from the cluster's.
 pub(super) struct Setting {

@@ -15,7 +15,6 @@ use std::time::Duration;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{BeginRestore, CheckTypes, EndRestore, Release, RestoreCounts, RestoreQuery};
 use dist_agent_core::id::AgentId;
-use dist_agent_core::node_support::backup::Block;
 
 use super::histories::{Setting, differences};
 use super::only::{Only, Part};
@@ -25,6 +24,7 @@ use super::survey::Survey;
 use super::window::{Ended, Order, Window};
 use super::writing::Writing;
 use crate::Error;
+use crate::format::Block;
 use crate::nodes::{Reply, Request, Ticket, unexpected};
 
 const PART_WARNING: &str = "warning: a restore recalls no effect, so restoring a part can create or destroy money. \

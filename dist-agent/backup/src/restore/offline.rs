@@ -7,7 +7,6 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use dist_agent_core::agents::saved_versions::check_conversions;
 use dist_agent_core::agents::{self, CELL_VERSIONS};
 use dist_agent_core::id::AgentId;
-use dist_agent_core::node_support::backup::Block;
 use dist_agent_core::quotas::state::DEFAULT_QUOTA;
 use dist_agent_core::state_machine::registry::Registry;
 
@@ -17,6 +16,7 @@ use super::row_pages::RowPages;
 use super::survey::Survey;
 use crate::Error;
 use crate::file::BackupFile;
+use crate::format::Block;
 
 pub fn check(registry: &Registry, file: &BackupFile, ignore_types: bool) -> Result<Report, Error> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
@@ -82,8 +82,8 @@ fn check_agent(registry: &Registry, quotas: &HashSet<String>, key: &str, cell: &
 
 #[cfg(test)]
 mod tests {
+    use crate::format::head;
     use dist_agent_core::agent::{Agent, Outcome};
-    use dist_agent_core::node_support::backup::head;
     use dist_agent_core::stored::message::{Activation, AgentCell};
     use dist_agent_core::stored::timers::Schedule;
     use rafted_value::encode_to_vec;

@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dist_agent_core::id::AgentId;
-use dist_agent_core::node_support::backup::Block;
 use dist_agent_core::stored::message::AGENTS_KEYSPACE;
 use raft_kv::{KeyHash, RowBatch, saved_parents};
 
 use crate::Error;
+use crate::format::Block;
 
 /// The maximum number of names that an error suggests.
 const MAX_SUGGESTED: usize = 20;

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use dist_agent_api::time::{read_time, time_text};
-use dist_agent_core::node_support::backup::Block;
 
 use crate::file::{BackupFile, Meter};
+use crate::format::Block;
 use crate::repository::{self, Choice, Manifest};
 use crate::store::{self, Store};
 use crate::{Error, file_error, points};

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use dist_agent_api::bodies::RestoreCounts;
 use dist_agent_core::agents::saved_rows::all_missing_rows;
-use dist_agent_core::node_support::backup::Block;
+
+use crate::format::Block;
 
 /// Counts the rows in the latest run of blocks that belong to one agent.
 #[derive(Debug, Default)]

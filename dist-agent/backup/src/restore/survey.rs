@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use dist_agent_core::agents::targets_of;
-use dist_agent_core::node_support::backup::{Block, Histories};
 use dist_agent_core::state_machine::registry::SavedTypes;
 
 use super::releasing::Targets;
+use crate::format::{Block, Histories};
 
 /// The facts about the selected part of a backup.
 #[derive(Debug, Default)]

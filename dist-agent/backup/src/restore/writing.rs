@@ -4,13 +4,13 @@ use std::mem::replace;
 use std::sync::Arc;
 
 use dist_agent_api::bodies::{RestoreCounts, RestoreQuery};
-use dist_agent_core::node_support::backup::Block;
 
 use super::releasing::Held;
 use super::report::Report;
 use super::row_check::RowCheck;
 use super::window::Order;
 use crate::Error;
+use crate::format::Block;
 use crate::nodes::{Reply, Request, unexpected};
 
 /// The kinds of blocks, as far as their order matters.

@@ -25,7 +25,6 @@ use dist_agent_api::bodies::{BackupQuery, Detail};
 use dist_agent_core::agents::saved_rows::missing_rows;
 use dist_agent_core::agents::{CELL_VERSION, Restorer, SavedAt, Saver};
 use dist_agent_core::blob::Blob;
-use dist_agent_core::node_support::backup::{Block, SavedKey};
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::node_support::quota_limits::{SavedQuota, read_all};
 use dist_agent_core::quotas::state::QuotaMoment;
@@ -41,6 +40,7 @@ use self::large_agent::LargeAgent;
 use self::requests::Requests;
 use self::typed::Typed;
 use super::{KeyPosition, Node, decoded, encoded, to_json};
+use crate::format::{Block, SavedKey};
 
 /// The time limit for renewing or deleting a checkpoint.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);

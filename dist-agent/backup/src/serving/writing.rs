@@ -9,7 +9,6 @@ use dist_agent_core::agents::{CELL_VERSIONS, Restorer, other_cell_version};
 use dist_agent_core::blob::{Blob, BlobCommand};
 use dist_agent_core::error::AgentError;
 use dist_agent_core::id::AgentId;
-use dist_agent_core::node_support::backup::{Block, SavedKey};
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::node_support::quota_limits::SavedQuota;
 use dist_agent_core::quotas::client::{MaxBytes, QUOTAS_AT_ONCE, Quota, QuotaLimits};
@@ -24,6 +23,7 @@ use raft_kv::{KeyedValue as _, KvError, Policy, Precondition};
 use rafted_value::LogTime;
 
 use super::{Node, from_json};
+use crate::format::{Block, SavedKey};
 
 /// The maximum number of workers' states that a restore writes concurrently.
 #[cfg(feature = "workers")]

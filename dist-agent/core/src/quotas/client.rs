@@ -22,6 +22,7 @@ use futures_util::{StreamExt as _, stream};
 use quota::Rate;
 use raft_fleet::Group;
 use raft_kv::{Keyspace, Tenure};
+use rafted_value::salvage::Salvage;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -33,8 +34,8 @@ use crate::id::check_name;
 use crate::quotas::cache::{CACHE_LEASE, QuotaCache, Room, Slots, Terms};
 use crate::quotas::reservations::{GrantedSlots, Grants, PoolName, RELEASE_AFTER, Slot};
 use crate::quotas::state::{
-    AllLimits, MAX_LISTED, PendingWork, QUOTAS_PER_PAGE, QuotaEntry, QuotaGroup, QuotaGroupAnswer, QuotaGroupCommand,
-    QuotaGroupQuery, QuotaGroupReply, RateLimit, ReportMark, ShardReport, SizedEntry,
+    AllLimits, GROUP_NAME, MAX_LISTED, PendingWork, QUOTAS_PER_PAGE, QuotaEntry, QuotaGroup, QuotaGroupAnswer,
+    QuotaGroupCommand, QuotaGroupQuery, QuotaGroupReply, RateLimit, ReportMark, ShardReport, SizedEntry,
 };
 use crate::stored::message::AgentCell;
 
@@ -506,10 +507,15 @@ impl Quotas {
     }
 }
 
-/// Returns all quotas of a group that is not running, each with its incarnation.
-#[cfg(feature = "node")]
-pub(crate) fn all_in(group: &QuotaGroup) -> impl Iterator<Item = (u64, Quota)> {
-    group.sized_entries().map(|(name, sized)| (sized.entry.incarnation, quota_of(name, &sized)))
+/// Returns all quotas that are left in the directories of stopped nodes, each with its incarnation.
+pub fn salvaged_quotas(salvage: &Salvage) -> Vec<(u64, Quota)> {
+    let Some(group) = salvage.values::<QuotaGroup, ()>(GROUP_NAME, None).next() else { return Vec::new() };
+    group.value.sized_entries().map(|(name, sized)| (sized.entry.incarnation, quota_of(name, &sized))).collect()
+}
+
+/// Returns an empty quota without limits. It stands for a quota whose record is lost.
+pub fn lost_quota(name: String) -> Quota {
+    Quota { name, limit: None, rate: None, count: 0, bytes: 0, max_bytes: None, key_scope: 0 }
 }
 
 fn quota_of(name: &str, &SizedEntry { entry, bytes, max_bytes, key_scope }: &SizedEntry) -> Quota {

@@ -69,7 +69,7 @@ pub use self::restores::{RestoreStep, Restores, UnfinishedRestore};
 pub(crate) use self::term_changes::{ChangedTerms, Revision};
 
 /// The group's name.
-pub(crate) const GROUP_NAME: &str = "agents.quotas";
+pub const GROUP_NAME: &str = "agents.quotas";
 
 /// The name under which the group's type is registered with `raft-fleet`.
 pub(crate) const TYPE_NAME: &str = "agents.quotas";

@@ -4,13 +4,13 @@
 
 use std::time::Duration;
 
+use dist_agent_backup::format::Block;
 use raft_kv::{HistoryAnswer, HistoryQuery, ShardAnswer, ShardCommand, ShardQuery, ShardReply};
 use rafted_value::{Context, LogTime, PieceReader, PieceWriter, Value, decode, encode_to_vec};
 
 use self::shop::{Shop, ShopAnswer, ShopQuery};
 use super::tests::{blocks, samples};
 use crate::blob::Blob;
-use crate::node_support::backup::Block;
 use crate::released::command::AgentCommand;
 use crate::state_machine::history::reading::{Answer, Query};
 use crate::state_machine::local_state::InUse;

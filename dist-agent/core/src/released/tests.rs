@@ -6,12 +6,12 @@
 
 use std::vec::IntoIter;
 
+use dist_agent_backup::format::{BLOCK_HEAD_BYTES, Block, HEAD_BYTES, block_bytes, head};
 use raft_kv::{Keyspaces, Shard, ShardReply};
 use rafted_value::{Forms, PieceReader, PieceWriter, Value, Wire, decode, encode};
 
 use crate::agents::CELL_VERSIONS;
 use crate::blob::Blob;
-use crate::node_support::backup::{BLOCK_HEAD_BYTES, Block, HEAD_BYTES, block_bytes, head};
 use crate::quotas::state::QuotaGroup;
 use crate::stored::message::{AgentCell, AgentReply};
 

@@ -40,7 +40,7 @@ impl AgentCell {
 
     /// If the agent is held, returns the cell to put into a new backup. A held agent is still being restored, so it is
     /// not yet known whether its restored effects may be sent. The returned cell therefore has them as dead letters.
-    pub(crate) fn without_hold(&self) -> Option<Self> {
+    pub fn without_hold(&self) -> Option<Self> {
         let context = Context::new(self.outbox.as_ref()?.held_since()?, 0, None).with_version(CELL.at(3));
         Some(Self { outbox: self.outbox.clone()?.released(&context, false), ..self.clone() })
     }

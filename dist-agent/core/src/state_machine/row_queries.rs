@@ -34,7 +34,7 @@ impl AgentCell {
     }
 
     /// Encodes the agent for a backup.
-    pub(crate) fn saved_whole(&self, context: &Context<'_>, key: &str) -> Result<Vec<u8>, String> {
+    pub fn saved_whole(&self, context: &Context<'_>, key: &str) -> Result<Vec<u8>, String> {
         let max_bytes = self.max_included_bytes();
         let mut saved = Self { rows: self.rows.saved(context, key, max_bytes), ..self.clone() };
         saved.backlog_rows_mut().into_iter().for_each(|rows| *rows = rows.saved(context, key, max_bytes));
@@ -51,7 +51,7 @@ impl AgentCell {
 
     /// Reads rows that the saved cell lacks. Returns their stamp, a page, and the position of the next page. If there
     /// are backlogs, their parts precede the collections, and a position begins with the number of its part.
-    pub(crate) fn saved_page(
+    pub fn saved_page(
         &self,
         context: &Context<'_>,
         key: &str,

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use dist_agent_backup::Counts;
 use dist_agent_backup::file::Meter;
+use dist_agent_backup::format::Block;
 use dist_agent_core::agents::data_limit::Size;
-use dist_agent_core::node_support::backup::Block;
 use raft_kv::KeyHash;
 
 use crate::status_line::{StatusLine, bar};

@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use dist_agent_api::own_name;
 use dist_agent_api::time::rfc3339;
-use dist_agent_core::node_support::backup::{BLOCK_HEAD_BYTES, Block, Sealer};
+use dist_agent_backup::format::{BLOCK_HEAD_BYTES, Block, Sealer};
+use dist_agent_backup::salvage::{Output, Totals, save};
 use dist_agent_core::node_support::quota_limits::SavedQuota;
-use dist_agent_core::node_support::salvage::{Output, Totals, save};
 use dist_agent_core::quotas::client::Quota;
 use dist_agent_core::state_machine::registry::Registry;
 use dist_agent_core::stored::message::AGENTS_KEYSPACE;

@@ -10,9 +10,9 @@ use dist_agent_api::bodies::{
     TakenCheckpoint, TypeConflicts, UnfinishedRestores,
 };
 use dist_agent_api::headers::NEXT_CURSOR;
+use dist_agent_backup::format::{BLOCK_HEAD_BYTES, Block, MAX_BLOCK_BYTES};
 use dist_agent_backup::serving::reading::{self, checkpoint};
 use dist_agent_backup::serving::{Node, letters, restores, writing};
-use dist_agent_core::node_support::backup::{BLOCK_HEAD_BYTES, Block, MAX_BLOCK_BYTES};
 use dist_agent_core::node_support::http_error::ApiError;
 
 use super::Shared;

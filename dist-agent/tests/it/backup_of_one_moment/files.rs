@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Stdio;
 
-use dist_agent_core::node_support::backup::{self, Block};
+use dist_agent_backup::format::{self, Block};
 
 use crate::support::{Cluster, ctl, program, run_command, split_backup};
 
@@ -16,7 +16,7 @@ fn a_file_without_one_of_its_blocks_is_refused_before_the_first_write() {
     assert_eq!(ctl(old.client(0), &format!("backup {file}")).0, 0);
     let (whole, mut blocks) = (fs::read(&file).unwrap(), split_backup(&file));
     blocks.retain(|bytes| !matches!(Block::from_bytes(bytes), Ok(Block::Agents { .. })));
-    fs::write(&file, [backup::head(), blocks.concat()].concat()).unwrap();
+    fs::write(&file, [format::head(), blocks.concat()].concat()).unwrap();
     for flag in ["--check ", "--dry-run ", ""] {
         let (code, text) = ctl(client, &format!("restore {flag}{file}"));
         assert!(code == 1 && text.contains("a block is missing"), "{flag}: {text}");

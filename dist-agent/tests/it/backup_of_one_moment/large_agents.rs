@@ -2,11 +2,11 @@
 
 use dist_agent::{Delivery, NotDelivered, Sink};
 use dist_agent_api::bodies::{BackupQuery, RestoreQuery, SavedRowsQuery, SavedValuesQuery, TakeCheckpoint};
+use dist_agent_backup::format::Block;
 use dist_agent_backup::serving::reading::{self, checkpoint};
 use dist_agent_backup::serving::{self, writing};
 use dist_agent_backup::value_page::ValuePage;
 use dist_agent_core::agents::saved_rows::missing_rows;
-use dist_agent_core::node_support::backup::Block;
 use dist_agent_core::state_machine::registry::Registry;
 
 use self::hoard::Hoard;

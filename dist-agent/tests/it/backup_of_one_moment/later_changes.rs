@@ -1,6 +1,6 @@
 //! Tests that tenants and keyspaces that change after a backup's moment leave no gap in the backup.
 
-use dist_agent_core::node_support::backup::Block;
+use dist_agent_backup::format::Block;
 use serde_json::Value;
 
 use super::{TIMEOUT, put_keyspace};

@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use dist_agent_core::node_support::backup::Block;
+use dist_agent_backup::format::Block;
 use serde_json::{Value, json};
 
 use super::{PATIENT, files_below, value};

@@ -1,6 +1,6 @@
 //! Tests backups of collections and named timers.
 
-use dist_agent_core::node_support::backup::Block;
+use dist_agent_backup::format::Block;
 
 use super::*;
 use crate::support::{read_backup, write_unsealed_backup};

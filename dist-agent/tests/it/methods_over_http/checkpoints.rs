@@ -1,7 +1,7 @@
 //! Tests the checkpoints from which a repository of backups reads its points.
 
+use dist_agent_backup::format::Block;
 use dist_agent_core::agents::saved_rows::all_missing_rows;
-use dist_agent_core::node_support::backup::Block;
 
 use super::*;
 

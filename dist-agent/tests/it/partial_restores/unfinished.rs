@@ -4,8 +4,8 @@ use std::io::{BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc;
 
+use dist_agent_backup::format::Block;
 use dist_agent_core::agents::CELL_VERSIONS;
-use dist_agent_core::node_support::backup::Block;
 use serde_json::{Value, json};
 
 use super::start;

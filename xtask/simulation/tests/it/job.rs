@@ -14,11 +14,11 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use dist_agent::agents::Inspector;
-use dist_agent::node_support::backup::Block;
 use dist_agent::node_support::http_error::ApiError;
 use dist_agent::{AgentError, Agents};
 use dist_agent_api::Code;
 use dist_agent_backup::Error;
+use dist_agent_backup::format::Block;
 use dist_agent_backup::nodes::{Nodes, Reply, Request, Ticket};
 use dist_agent_backup::serving::reading::{self, checkpoint};
 use dist_agent_backup::serving::{Node, restores, writing};

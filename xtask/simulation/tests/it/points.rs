@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use dist_agent::agents::{SavedAt, Saver};
 use dist_agent::blob::Blob;
-use dist_agent::node_support::backup::Block;
 use dist_agent::quotas::state::QuotaMoment;
 use dist_agent::{AgentError, Agents};
 use dist_agent_backup::file::{BackupFile, SILENT};
+use dist_agent_backup::format::Block;
 use dist_agent_backup::nodes::Request;
 use dist_agent_backup::repository::{self, Choice, Name, TakeOver, Wanted};
 use dist_agent_backup::restore::point;

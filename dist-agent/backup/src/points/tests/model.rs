@@ -5,12 +5,12 @@ use std::vec::IntoIter;
 
 use dist_agent_core::agents::CELL_VERSIONS;
 use dist_agent_core::agents::saved_rows::MissingPart;
-use dist_agent_core::node_support::backup::Block;
 use dist_agent_dev::random::Random;
 use raft_kv::rafted_value::blocks::put;
 use raft_kv::{KeyHash, RowBatch};
 
 use crate::Error;
+use crate::format::Block;
 use crate::points::layout::{VERSION_PART, entry_name, push_row, split_page, typed_page};
 use crate::points::{Blocks, Pages};
 

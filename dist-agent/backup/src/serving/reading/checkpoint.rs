@@ -9,12 +9,12 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{CHECKPOINT_LEASE, KeepCheckpoint, SavedRowsQuery, TakeCheckpoint, TakenCheckpoint};
 use dist_agent_core::agents::{Restorer, Saver};
-use dist_agent_core::node_support::backup::Block;
 use dist_agent_core::node_support::http_error::ApiError;
 use raft_fleet::info::GroupState;
 use raft_kv::{KEYSPACES_GROUP, Keyspaces, KeyspacesAnswer, KeyspacesQuery, KvError, MoveStep, final_name};
 
 use super::{Cursor, LOST, Moment, NextBlock, RENEWAL_TIMEOUT, RESTORING, begin_for, delete, first_block, give_up};
+use crate::format::Block;
 use crate::serving::{Node, decoded, encoded};
 
 pub async fn take(node: &Node, asked: TakeCheckpoint) -> Result<TakenCheckpoint, ApiError> {

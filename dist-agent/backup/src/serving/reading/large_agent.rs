@@ -5,13 +5,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use dist_agent_core::agents::saved_rows::missing_rows;
 use dist_agent_core::agents::{CELL_VERSION, SavedAt, Saver};
-use dist_agent_core::node_support::backup::Block;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::message::{AGENTS_KEYSPACE, AgentCell};
 use raft_kv::{KeyHash, fingerprint};
 use serde::{Deserialize, Serialize};
 
 use super::{CHECKPOINT_KEPT_FOR, NextBlock};
+use crate::format::Block;
 use crate::serving::KeyPosition;
 use crate::serving::Node;
 

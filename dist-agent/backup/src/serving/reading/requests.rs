@@ -4,13 +4,13 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use dist_agent_core::blob::Blob;
-use dist_agent_core::node_support::backup::Block;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::message::{AGENTS_KEYSPACE, AgentCell};
 use raft_kv::{Checkpoint, KvError};
 use serde::{Deserialize, Serialize};
 
 use super::{NextBlock, check_deleted};
+use crate::format::Block;
 use crate::serving::Node;
 
 /// The position of a backup within the idempotency keys of a keyspace.

@@ -4,12 +4,12 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use dist_agent_api::Code;
-use dist_agent_core::node_support::backup::Block;
 use dist_agent_core::node_support::http_error::ApiError;
 use raft_kv::{BackupError, Checkpoint, KvError};
 use serde::{Deserialize, Serialize};
 
 use super::{LOST, Moment, NextBlock, begin, delete, give_up, renewed};
+use crate::format::Block;
 use crate::serving::Node;
 
 /// The position of a backup within such a keyspace.

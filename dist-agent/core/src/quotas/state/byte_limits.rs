@@ -48,7 +48,6 @@ impl QuotaGroup {
         Some(SizedEntry { entry, bytes, max_bytes, key_scope: self.key_scopes.of(quota) })
     }
 
-    #[cfg(feature = "node")]
     pub(crate) fn sized_entries(&self) -> impl Iterator<Item = (&str, SizedEntry)> {
         self.ledger.quotas().filter_map(|quota| Some((quota, self.sized_entry(quota)?)))
     }

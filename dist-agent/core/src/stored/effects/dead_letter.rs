@@ -23,7 +23,7 @@ pub(crate) const GIVEN_UP: &str = "may have run: an operator gave it up while it
 pub(crate) const FORGOTTEN: &str =
     "may have run: its target no longer remembers whether it did; check the target before you send it again";
 /// The failure reason that is recorded when an effect from a backup becomes a dead letter.
-pub(crate) const SAVED_WHILE_WAITING: &str = "it waited when the agent was saved, and may have been carried out since";
+pub const SAVED_WHILE_WAITING: &str = "it waited when the agent was saved, and may have been carried out since";
 /// The reason of a follow-up whose instance has ended.
 pub(crate) const CALLER_ENDED: &str = "the agent that made the call has ended since; if you send this letter, it \
                                        reaches any agent with that key, or creates one";

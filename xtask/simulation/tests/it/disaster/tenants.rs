@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::rc::Rc;
 
-use dist_agent::node_support::backup::Block;
 use dist_agent::{AgentError, AgentId, Agents, Caller};
 use dist_agent_backup::file::{BackupFile, SILENT};
+use dist_agent_backup::format::Block;
 use dist_agent_backup::nodes::Request;
 use dist_agent_backup::saving::{self, Wanted};
 

@@ -3,10 +3,10 @@
 use std::rc::Rc;
 
 use dist_agent::agents::{Cost, Restorer, UntypedAgents};
-use dist_agent::node_support::backup::Block;
 use dist_agent::quotas::state::RestoreStep;
 use dist_agent::{AgentId, Agents};
 use dist_agent_backup::Error;
+use dist_agent_backup::format::Block;
 use dist_agent_backup::nodes::Request;
 use dist_agent_backup::repository::Name;
 use dist_agent_backup::restore::{self, Only, Options, Report};

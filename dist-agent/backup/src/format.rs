@@ -8,6 +8,7 @@ mod seals;
 
 use std::collections::BTreeMap;
 
+use dist_agent_core::state_machine::registry::SavedTypes;
 use raft_kv::RowBatch;
 use rafted_value::blocks::{self, Format, put};
 pub use rafted_value::blocks::{BLOCK_HEAD_BYTES, FileError as FormatError, MAX_BLOCK_BYTES, block_bytes};
@@ -16,7 +17,6 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 pub use self::seals::{SealCheck, Sealer};
-use crate::state_machine::registry::SavedTypes;
 
 const FORMAT: Format = Format { magic: "dist-agent backup\n", version: 1 };
 

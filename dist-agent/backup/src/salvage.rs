@@ -4,20 +4,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::{io, mem};
 
+use dist_agent_core::agents::CELL_VERSION;
+use dist_agent_core::agents::saved_rows::missing_rows;
+use dist_agent_core::blob::Blob;
+use dist_agent_core::quotas::client::{Quota, lost_quota, salvaged_quotas};
+use dist_agent_core::quotas::state::GROUP_NAME;
+use dist_agent_core::state_machine::registry::Registry;
+use dist_agent_core::stored::effects::dead_letter::{DeadLetter, SAVED_WHILE_WAITING};
+use dist_agent_core::stored::message::{AGENTS_KEYSPACE, AgentCell};
 use raft_kv::salvage::{SalvagedKeyspace, Visitor};
 use raft_kv::{KeyedValue as _, Policy, RowBatch};
 use rafted_value::salvage::Salvage;
 use rafted_value::{Context, LogTime};
 
-use super::backup::{Block, SavedKey};
-use crate::agents::CELL_VERSION;
-use crate::agents::saved_rows::missing_rows;
-use crate::blob::Blob;
-use crate::quotas::client::{Quota, all_in};
-use crate::quotas::state::{GROUP_NAME, QuotaGroup};
-use crate::state_machine::registry::Registry;
-use crate::stored::effects::dead_letter::{DeadLetter, SAVED_WHILE_WAITING};
-use crate::stored::message::{AGENTS_KEYSPACE, AgentCell};
+use crate::format::{Block, SavedKey};
 
 /// A block ends once it has this size, or [`VALUES_PER_BLOCK`] values.
 const BLOCK_BYTES: usize = 256 << 10;
@@ -44,8 +44,7 @@ pub struct Totals {
 
 /// Passes on everything that belongs between a backup's first and last block.
 pub fn save(salvage: &Salvage, registry: &Arc<Registry>, output: &mut dyn Output) -> io::Result<Totals> {
-    let group = salvage.values::<QuotaGroup, ()>(GROUP_NAME, None).next();
-    let (numbers, quotas): (Vec<_>, Vec<_>) = group.iter().flat_map(|group| all_in(&group.value)).unzip();
+    let (numbers, quotas): (Vec<_>, Vec<_>) = salvaged_quotas(salvage).into_iter().unzip();
     quotas.chunks(VALUES_PER_BLOCK).try_for_each(|quotas| output.quotas(quotas))?;
     let incarnations = quotas.into_iter().map(|quota| quota.name).zip(numbers).collect();
     let (keyspace, values, bytes, totals) = Default::default();
@@ -91,15 +90,7 @@ impl Writer<'_> {
     fn has_quota(&mut self, name: &str, incarnation: u64) -> io::Result<bool> {
         if !self.incarnations.contains_key(name) && self.salvage.has_loss(GROUP_NAME) {
             self.salvage.add_loss(&format!("the quota {name}"), "the limits are lost, so none are set");
-            self.output.quotas(&[Quota {
-                name: name.to_owned(),
-                limit: None,
-                rate: None,
-                count: 0,
-                bytes: 0,
-                max_bytes: None,
-                key_scope: 0,
-            }])?;
+            self.output.quotas(&[lost_quota(name.to_owned())])?;
             self.incarnations.insert(name.to_owned(), 0);
         }
         Ok(self.incarnations.get(name).is_some_and(|known| *known <= incarnation))
