@@ -75,83 +75,6 @@ impl Agents {
         Ok(Page { changes: shown.into_iter().map(change).collect(), next, earliest })
     }
 
-    /// Returns some of the agents that have changed after `to`, and the cursor for the next ones.
-    #[doc(hidden)]
-    pub async fn changed_since(
-        &self,
-        quota: &str,
-        module: &str,
-        to: LogTime,
-        cursor: Option<Vec<u8>>,
-        limit: u32,
-        timeout: Duration,
-    ) -> Result<(Vec<AgentId>, Option<Vec<u8>>), AgentError> {
-        let (_, deadline) = self.prepare_history(&AgentId::of(quota, module, "-")?, timeout).await?;
-        if cursor.is_none() {
-            let (settings, now) = self.settings_and_time(left(deadline)).await?;
-            let find = |module| settings.iter().find(|setting| setting.module == module);
-            check_time(module, to, find(module).or(find(ALL_MODULES)).and_then(|setting| setting.earliest), now)?;
-        }
-        let (wanted, page) = ((format!("{quota}/{module}/"), to), (cursor.unwrap_or_default(), limit));
-        let (keys, next) = self.inner.keyspace.changed_keys(wanted, page, left(deadline)).await?;
-        Ok((keys.iter().filter_map(|key| AgentId::from_stored(key).ok()).collect(), next))
-    }
-
-    /// Returns what a rewind to the time `to` would undo.
-    #[doc(hidden)]
-    pub async fn plan_rewind(&self, id: &AgentId, to: LogTime, timeout: Duration) -> Result<Plan, AgentError> {
-        let (incarnation, deadline) = self.prepare_history(id, timeout).await?;
-        self.plan(id, RewindRequest { incarnation, to, newest: u64::MAX }, SHOWN_IN_PLAN, deadline).await
-    }
-
-    /// Whether a rewind brings back the timers that have fired since its time. If the agent has sent effects, they
-    /// might send those again, so they stay fired. But some built-in agents are invalid without their timer.
-    #[doc(hidden)]
-    pub fn refires(&self, module: &str, plan: &Plan) -> bool {
-        plan.effects_sent == 0 || self.inner.registry.module(module).is_some_and(|module| module.always_refires())
-    }
-
-    /// Undoes the changes after `to`, unless the agent has changed since the change `newest`.
-    #[doc(hidden)]
-    pub async fn rewind(
-        &self,
-        id: &AgentId,
-        to: LogTime,
-        newest: u64,
-        despite_effects: bool,
-        timeout: Duration,
-    ) -> Result<Rewound, AgentError> {
-        let (incarnation, deadline) = self.prepare_history(id, timeout).await?;
-        let request = RewindRequest { incarnation, to, newest };
-        let plan = self.plan(id, request, 1, deadline).await?;
-        if plan.newest.is_some_and(|found| found != newest) {
-            return Ok(Rewound::Changed);
-        }
-        if plan.effects_sent + plan.effects_received > 0 && !despite_effects {
-            return Ok(Rewound::HasEffects);
-        }
-        if let Some(full) = self.inner.nodes.published().room.full_node(|| self.inner.keyspace.group_of(id.as_stored()))
-        {
-            return Err(full.refusal());
-        }
-        self.expect_data_of(id.module(), to).await?;
-        let refires = self.refires(id.module(), &plan);
-        loop {
-            let permit = self.inner.keyspace.admit_bulk(id.as_stored(), 0, left(deadline)).await?;
-            let command = self.inner.keyspace.command(id.as_stored(), Command::Rewind { request, refires }.into());
-            match command.admitted(permit).timeout(left(deadline)).await? {
-                AgentReply::Rewound(Rewound::Running) if left(deadline) > timeout / 2 => {}
-                AgentReply::Rewound(rewound) => return self.expect_data_of(id.module(), to).await.map(|()| rewound),
-                AgentReply::Refused(Refusal::Rewinding) => return Ok(Rewound::Changed),
-                AgentReply::Refused(Refusal::TooLate) => {
-                    let reason = "has left the history during the rewind, so the agent is unchanged: give a later time";
-                    return Err(malformed(id, format!("{} {reason}", rfc3339(to))));
-                }
-                reply => return Err(self.refusal(id, reply)),
-            }
-        }
-    }
-
     /// Deletes an agent with its rows, timers, history, messages and remembered replies. This cannot be undone. A
     /// repeated old command is still recognized by its idempotency key, and does not run again.
     ///
@@ -272,7 +195,7 @@ impl<'a> Histories<'a> {
                 AgentReply::Refused(Refusal::Rewinding) => return Ok(Rewound::Changed),
                 AgentReply::Refused(Refusal::TooLate) => {
                     let reason = "has left the history during the rewind, so the agent is unchanged: give a later time";
-                    return Err(malformed(id, format!("{} {reason}", text(to))));
+                    return Err(malformed(id, format!("{} {reason}", rfc3339(to))));
                 }
                 reply => return Err(refusal(self.quotas, id, reply)),
             }
