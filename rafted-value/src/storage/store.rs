@@ -659,20 +659,4 @@ fn stored(record: ReplicaRecord) -> Option<StoredReplica> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn a_closed_store_does_not_write_the_node_file() {
-        let dir = tempfile::tempdir().unwrap();
-        let open = || Store::open(dir.path(), "n1");
-        let first = open().await.unwrap();
-        first.set_extra(vec![1]).unwrap();
-        first.close().await;
-        let next = open().await.unwrap();
-        let late = first.set_extra(vec![2]).unwrap_err();
-        assert!(late.to_string().contains("closed"), "{late}");
-        next.close().await;
-        assert_eq!(open().await.unwrap().node().extra, [1]);
-    }
-}
+mod tests;
