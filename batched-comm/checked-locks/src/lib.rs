@@ -1,5 +1,6 @@
 #![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
 
+mod mirror;
 mod published;
 #[cfg(feature = "test-checks")]
 mod checks;
@@ -8,6 +9,7 @@ mod plain;
 
 #[cfg(feature = "test-checks")]
 pub use checks::*;
+pub use mirror::Mirror;
 #[cfg(not(feature = "test-checks"))]
 pub use plain::*;
 pub use published::{Closed, Published, Subscription, guarded};

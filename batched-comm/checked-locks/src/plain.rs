@@ -9,6 +9,11 @@ pub const fn waits_for_disk<T>(value: T) -> Mutex<T> {
     Mutex::new(value)
 }
 
+/// Like [`waits_for_disk`], for a lock that several threads may share.
+pub const fn shared_waits_for_disk<T>(value: T) -> RwLock<T> {
+    RwLock::new(value)
+}
+
 /// Declares that this thread is about to wait for the disk. It may hold only locks from [`waits_for_disk`].
 #[inline]
 pub fn blocking() {}

@@ -29,6 +29,18 @@ pub struct Subscription<T> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Closed;
 
+impl fmt::Display for Closed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the value is no longer published")
+    }
+}
+
+impl std::error::Error for Closed {}
+
+// Public types contain subscriptions, and must stay unwind safe. The lock of `parking_lot` lacks these traits.
+impl<T> std::panic::UnwindSafe for Channel<T> {}
+impl<T> std::panic::RefUnwindSafe for Channel<T> {}
+
 struct Channel<T> {
     value: RwLock<T>,
     signals: Signals,
@@ -55,9 +67,9 @@ impl Drop for Waiting<'_> {
 }
 
 impl Signals {
-    /// Wakes the waiting tasks. Call this after a change of `version` or `publishers`. No wake-up is lost, because a
-    /// task increments `waiting` before it reads these two fields. So either the task sees the change, or this method
-    /// sees that the task is waiting.
+    /// Wakes the waiting tasks. Call this after a change of `version`, or after a count has fallen to 0. No wake-up is
+    /// lost, because a task increments `waiting` before it reads these fields. So either the task sees the change, or
+    /// this method sees that the task is waiting.
     fn wake(&self) {
         if self.waiting.load(SeqCst) > 0 {
             self.changed.notify_waiters();
@@ -91,6 +103,14 @@ impl<T> Published<T> {
         Self(Arc::new(Channel { value: RwLock::new(value), signals }))
     }
 
+    /// Publishes the first value, and also returns a subscription to it.
+    #[cfg_attr(feature = "test-checks", track_caller)]
+    pub fn channel(value: T) -> (Self, Subscription<T>) {
+        let published = Self::new(value);
+        let subscription = published.subscribe();
+        (published, subscription)
+    }
+
     /// Returns a subscription that has seen the current value.
     pub fn subscribe(&self) -> Subscription<T> {
         Subscription::new(&self.0, self.0.signals.version.load(SeqCst))
@@ -99,6 +119,25 @@ impl<T> Published<T> {
     /// Returns the number of subscriptions.
     pub fn receiver_count(&self) -> usize {
         self.0.signals.subscriptions.load(SeqCst)
+    }
+
+    /// Whether the value has no subscription.
+    pub fn is_closed(&self) -> bool {
+        self.receiver_count() == 0
+    }
+
+    /// Waits until the value has no subscription. This method is cancel safe.
+    pub async fn closed(&self) {
+        let signals = &self.0.signals;
+        signals.waiting.fetch_add(1, SeqCst);
+        let _waiting = Waiting(&signals.waiting);
+        loop {
+            let changed = signals.changed.notified();
+            if self.is_closed() {
+                return;
+            }
+            changed.await;
+        }
     }
 
     /// Returns a copy of the value.
@@ -173,6 +212,20 @@ impl<T> Subscription<T> {
         let value = self.channel.value.read();
         self.seen = self.channel.signals.version.load(SeqCst);
         read(&value)
+    }
+
+    /// Returns a copy of the value, and marks it as seen.
+    #[cfg_attr(feature = "test-checks", track_caller)]
+    pub fn get_and_update(&mut self) -> T
+    where
+        T: Clone,
+    {
+        self.read_and_update(T::clone)
+    }
+
+    /// Marks the value as seen.
+    pub fn mark_seen(&mut self) {
+        self.seen = self.channel.signals.version.load(SeqCst);
     }
 
     /// Whether the value has a change that this subscription has not seen.
@@ -275,7 +328,9 @@ impl<T> Clone for Subscription<T> {
 
 impl<T> Drop for Subscription<T> {
     fn drop(&mut self) {
-        self.channel.signals.subscriptions.fetch_sub(1, SeqCst);
+        if self.channel.signals.subscriptions.fetch_sub(1, SeqCst) == 1 {
+            self.channel.signals.wake();
+        }
     }
 }
 
@@ -316,6 +371,16 @@ mod tests {
         assert_eq!([0, 1].map(|_| now(unseen.changed())), [Poll::Ready(Ok(())), Poll::Ready(Err(Closed))]);
         assert_eq!(now(subscription.wait_for(|value| *value == 1)), Poll::Ready(Ok(())));
         assert_eq!(now(subscription.wait_for(|value| *value == 2)), Poll::Ready(Err(Closed)));
+    }
+
+    #[tokio::test]
+    async fn a_publisher_learns_that_its_last_subscription_is_dropped() {
+        let (published, subscription) = Published::channel(0);
+        let last = subscription.clone();
+        drop(subscription);
+        assert!(now(published.closed()).is_pending());
+        tokio::spawn(async move { drop(last) });
+        published.closed().await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

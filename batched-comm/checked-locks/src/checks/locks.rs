@@ -75,6 +75,12 @@ pub const fn waits_for_disk<T>(value: T) -> Mutex<T> {
     Mutex { identity: Identity::new(true), inner: parking_lot::Mutex::new(value) }
 }
 
+/// Like [`waits_for_disk`], for a lock that several threads may share.
+#[track_caller]
+pub const fn shared_waits_for_disk<T>(value: T) -> RwLock<T> {
+    RwLock { identity: Identity::new(true), inner: parking_lot::RwLock::new(value) }
+}
+
 impl<T: ?Sized> Mutex<T> {
     #[track_caller]
     pub fn lock(&self) -> MutexGuard<'_, T> {
@@ -106,6 +112,11 @@ impl<T: ?Sized> RwLock<T> {
     #[track_caller]
     pub fn write(&self) -> RwLockWriteGuard<'_, T> {
         Guard { _held: self.enter(Access::Waiting), guard: self.inner.write() }
+    }
+
+    #[track_caller]
+    pub fn try_write_for(&self, timeout: Duration) -> Option<RwLockWriteGuard<'_, T>> {
+        Some(Guard { _held: self.enter(Access::Waiting), guard: self.inner.try_write_for(timeout)? })
     }
 
     pub fn is_locked_exclusive(&self) -> bool {
