@@ -20,8 +20,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use checked_locks::Mutex;
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use checked_locks::{Mutex, Published};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::timeout_at;
 
 use crate::bulk::BulkLink;
@@ -223,8 +223,8 @@ pub(crate) struct Peer {
     wake_driver: Notify,
     stats: Stats,
     status: Mutex<Status>,
-    lane_state: watch::Sender<LaneState>,
-    desired: watch::Sender<DesiredState>,
+    lane_state: Published<LaneState>,
+    desired: Published<DesiredState>,
     /// Whether the peer was removed. Reading this is cheaper than reading `desired`.
     removed: AtomicBool,
     offers: mpsc::Sender<Box<Offer>>,
@@ -267,8 +267,8 @@ impl Peer {
             wake_driver: Notify::new(),
             stats: Stats::new(&name),
             status: Mutex::new(status),
-            lane_state: watch::Sender::new(LaneState::Down),
-            desired: watch::Sender::new(desired),
+            lane_state: Published::new(LaneState::Down),
+            desired: Published::new(desired),
             removed: AtomicBool::new(false),
             offers,
             bulk: BulkLink::default(),
@@ -329,7 +329,7 @@ impl Peer {
         // `BackingOff` counts as idle, too. If the peer's addresses are removed during the backoff, the peer stays in
         // that state, but is not dialled again.
         let is_idle = matches!(self.status.lock().state, PeerState::Idle | PeerState::BackingOff { .. });
-        is_idle && Arc::strong_count(&self.guards) == 1 && self.desired.borrow().addresses.is_empty()
+        is_idle && Arc::strong_count(&self.guards) == 1 && self.desired.read(|desired| desired.addresses.is_empty())
     }
 
     /// Waits until the driver has stopped.
@@ -341,15 +341,15 @@ impl Peer {
 
     pub(crate) fn address(&self) -> Option<SocketAddr> {
         let last = self.status.lock().last_address;
-        last.or_else(|| self.desired.borrow().addresses.first().copied())
+        last.or_else(|| self.desired.read(|desired| desired.addresses.first().copied()))
     }
 
     /// All addresses to try. The last one that worked comes first.
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         let mut addresses: Vec<_> = self.status.lock().last_address.into_iter().collect();
-        for address in &self.desired.borrow().addresses {
-            if !addresses.contains(address) {
-                addresses.push(*address);
+        for address in self.desired.get().addresses {
+            if !addresses.contains(&address) {
+                addresses.push(address);
             }
         }
         addresses
@@ -425,7 +425,7 @@ impl Peer {
 
     fn map_push_error(&self, pushed: Result<(), PushError>) -> Result<(), SendError> {
         pushed.map_err(|error| match error {
-            PushError::NoLane if self.desired.borrow().stop == Some(Stop::ShutDown) => SendError::ShutDown,
+            PushError::NoLane if self.desired.read(|desired| desired.stop) == Some(Stop::ShutDown) => SendError::ShutDown,
             PushError::NoLane => self.not_connected(),
             error => self.outbox.send_error(error),
         })
@@ -486,10 +486,10 @@ impl Peer {
 
     pub(crate) async fn wait_for_lane(&self, deadline: Instant) -> Result<(), SendError> {
         let mut lane_state = self.lane_state.subscribe();
-        let changed = lane_state.wait_for(|state| *state != LaneState::Down);
+        let changed = lane_state.wait_for_some(|state| (*state != LaneState::Down).then_some(*state == LaneState::Up));
         match timeout_at(deadline.into(), changed).await {
-            Ok(Ok(state)) if *state == LaneState::Up => Ok(()),
-            Ok(_) if self.desired.borrow().stop == Some(Stop::Removed) => {
+            Ok(Ok(true)) => Ok(()),
+            Ok(_) if self.desired.read(|desired| desired.stop) == Some(Stop::Removed) => {
                 Err(SendError::UnknownPeer { peer: self.name.clone() })
             }
             Ok(_) => Err(SendError::ShutDown),

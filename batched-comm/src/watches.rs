@@ -7,8 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::sync::Arc;
 
-use checked_locks::Mutex;
-use tokio::sync::watch;
+use checked_locks::{Mutex, Published, Subscription};
 
 use crate::error::WatchEnded;
 use crate::name::NodeName;
@@ -17,13 +16,13 @@ use crate::name::NodeName;
 /// of a watch tracks on its own which values it has seen.
 #[derive(Clone)]
 pub struct Watch<T> {
-    receiver: watch::Receiver<T>,
+    receiver: Subscription<T>,
 }
 
 impl<T: Clone> Watch<T> {
     /// Returns the latest value, and marks it as seen.
     pub fn get(&mut self) -> T {
-        self.receiver.borrow_and_update().clone()
+        self.receiver.get_and_update()
     }
 
     /// Waits for a value that this watch has not seen yet. The value at the time when the watch was created counts as
@@ -52,13 +51,13 @@ impl<T: Clone> Watch<T> {
 
     /// Whether the endpoint has shut down. The value does not change after that.
     pub fn is_ended(&self) -> bool {
-        self.receiver.has_changed().is_err()
+        self.receiver.is_closed()
     }
 }
 
 impl<T: Clone + fmt::Debug> fmt::Debug for Watch<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let value = self.receiver.borrow().clone();
+        let value = self.receiver.get();
         f.debug_tuple("Watch").field(&value).finish()
     }
 }
@@ -72,31 +71,31 @@ pub(crate) struct Watches<S> {
 
 struct Watched<S> {
     /// The states of all peers. The map is copied on write: a change clones it only if a caller still holds the `Arc`.
-    all: watch::Sender<Arc<BTreeMap<NodeName, S>>>,
+    all: Published<Arc<BTreeMap<NodeName, S>>>,
     /// One sender for each node that is being watched individually. Such a node need not be a peer.
-    each: HashMap<NodeName, watch::Sender<Option<S>>>,
+    each: HashMap<NodeName, Published<Option<S>>>,
 }
 
 impl<S: Clone + PartialEq> Watches<S> {
     pub(crate) fn new() -> Watches<S> {
-        let watched = Watched { all: watch::Sender::default(), each: HashMap::new() };
+        let watched = Watched { all: Published::default(), each: HashMap::new() };
         Watches { watched: Mutex::new(Some(watched)) }
     }
 
     pub(crate) fn watch(&self, peer: &NodeName) -> Watch<Option<S>> {
         let mut watched = self.watched.lock();
-        let Some(watched) = watched.as_mut() else { return Watch { receiver: watch::Sender::new(None).subscribe() } };
+        let Some(watched) = watched.as_mut() else { return Watch { receiver: Published::new(None).subscribe() } };
         // Remove names that are no longer watched, so that they do not accumulate.
         watched.each.retain(|name, sender| name == peer || sender.receiver_count() > 0);
-        let state = watched.all.borrow().get(peer).cloned();
-        let sender = watched.each.entry(peer.clone()).or_insert_with(|| watch::Sender::new(state));
+        let state = watched.all.read(|all| all.get(peer).cloned());
+        let sender = watched.each.entry(peer.clone()).or_insert_with(|| Published::new(state));
         Watch { receiver: sender.subscribe() }
     }
 
     pub(crate) fn watch_all(&self) -> Watch<Arc<BTreeMap<NodeName, S>>> {
         let receiver = match self.watched.lock().as_ref() {
             Some(watched) => watched.all.subscribe(),
-            None => watch::Sender::default().subscribe(),
+            None => Published::default().subscribe(),
         };
         Watch { receiver }
     }
@@ -157,7 +156,7 @@ mod tests {
         assert_eq!(*both, BTreeMap::from([(name("n2"), 1), (name("n3"), 5)]));
         watches.set(&name("n2"), Some(1), || true);
         for unchanged in [early.receiver.has_changed(), all.receiver.has_changed()] {
-            assert!(!unchanged.unwrap(), "setting the same state is not a change");
+            assert!(!unchanged, "setting the same state is not a change");
         }
         watches.set(&name("n2"), None, || true);
         assert_eq!((early.get(), all.get().len(), both.len()), (None, 1, 2), "an earlier snapshot is unchanged");

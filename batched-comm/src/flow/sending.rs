@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use checked_locks::Mutex;
-use tokio::sync::{OnceCell, watch};
+use checked_locks::{Mutex, Published};
+use tokio::sync::OnceCell;
 
 use super::{FlowState, Meter, Report, Reporter};
 use crate::name::MailboxName;
@@ -18,23 +18,20 @@ pub(crate) struct Outflow {
     pub(crate) requested: OnceCell<()>,
     /// A stream holds this lock while it sends a message. The lock is fair, so the streams take turns.
     pub(crate) sent: tokio::sync::Mutex<Meter>,
-    latest: watch::Sender<Report>,
+    latest: Published<Report>,
 }
 
 impl Outflow {
     /// Waits until the flow has ended, or until it is open and `is_enough` accepts the number of taken bytes.
     pub(crate) async fn wait(&self, is_enough: impl Fn(u64) -> bool) -> Report {
         let mut latest = self.latest.subscribe();
-        loop {
-            let report = *latest.borrow_and_update();
-            match report.state {
-                FlowState::Opening => {}
-                FlowState::Open if !is_enough(report.taken_bytes) => {}
-                _ => return report,
-            }
-            // This never fails, because `self` owns the sender.
-            let _ = latest.changed().await;
-        }
+        let found = latest.wait_for_some(|report| match report.state {
+            FlowState::Opening => None,
+            FlowState::Open if !is_enough(report.taken_bytes) => None,
+            _ => Some(*report),
+        });
+        // This never fails, because `self` owns the publisher.
+        found.await.unwrap_or_else(|_| self.latest.get())
     }
 }
 
@@ -63,7 +60,7 @@ impl Outflows {
             mailbox: mailbox.clone(),
             requested: OnceCell::new(),
             sent: tokio::sync::Mutex::default(),
-            latest: watch::Sender::new(Report { state: FlowState::Opening, taken_bytes: 0 }),
+            latest: Published::new(Report { state: FlowState::Opening, taken_bytes: 0 }),
         });
         table.by_mailbox.insert(mailbox.clone(), flow.clone());
         table.by_id.insert(flow.id, flow.clone());

@@ -7,8 +7,9 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use checked_locks::Subscription;
 use futures_util::future::OptionFuture;
-use tokio::sync::{broadcast, mpsc, watch};
+use tokio::sync::{broadcast, mpsc};
 use tokio::time::{sleep, sleep_until};
 
 use super::lane::{self, Ended};
@@ -59,7 +60,7 @@ pub(crate) struct Driver {
     peer: Arc<Peer>,
     context: DriverContext,
     own_name_is_lower: bool,
-    desired: watch::Receiver<DesiredState>,
+    desired: Subscription<DesiredState>,
     offers: mpsc::Receiver<Box<Offer>>,
     connection: Connection,
     instances: RecentInstances,
@@ -133,7 +134,7 @@ impl Driver {
         // The address that is being dialled.
         let mut dialled = None;
         loop {
-            if self.desired.borrow_and_update().stop.is_some() {
+            if self.desired.read_and_update(|desired| desired.stop).is_some() {
                 return None;
             }
             let dial_at = self.dial_at();
@@ -195,7 +196,7 @@ impl Driver {
 
     /// The time of the next attempt to dial; `None` if the peer is being dialled or has no address.
     fn dial_at(&self) -> Option<Instant> {
-        let has_address = !self.desired.borrow().addresses.is_empty();
+        let has_address = !self.desired.read(|desired| desired.addresses.is_empty());
         match &self.connection {
             Connection::Idle if has_address => Some(clock::now()),
             Connection::BackingOff { until, .. } if has_address => Some(*until),
@@ -206,18 +207,18 @@ impl Driver {
     fn retry_at(&self, attempt: u32) -> Option<Instant> {
         let config = &self.context.config;
         let wait = backoff(attempt, config.lower_backoff(), config.upper_backoff(), self.context.rng.random());
-        (!self.desired.borrow().addresses.is_empty()).then(|| clock::now() + wait)
+        (!self.desired.read(|desired| desired.addresses.is_empty())).then(|| clock::now() + wait)
     }
 
     fn next_address(&mut self) -> Option<SocketAddr> {
-        let addresses = &self.desired.borrow().addresses;
+        let addresses = self.desired.get().addresses;
         let address = addresses.get(self.next_address % addresses.len().max(1)).copied();
         self.next_address = self.next_address.wrapping_add(1);
         address
     }
 
     fn is_current_address(&self, address: Option<SocketAddr>) -> bool {
-        address.is_some_and(|address| self.desired.borrow().addresses.contains(&address))
+        address.is_some_and(|address| self.desired.read(|desired| desired.addresses.contains(&address)))
     }
 
     fn begin_dial(&self, address: Option<SocketAddr>) -> Dial {
@@ -316,7 +317,7 @@ impl Driver {
         let mut last_datagram = LastDatagram { datagrams: 0, at: clock::now() };
         let mut last_sweep = clock::now();
         loop {
-            let desired = self.desired.borrow_and_update().clone();
+            let desired = self.desired.get_and_update();
             match desired.stop {
                 Some(Stop::ShutDown) => return End::Closing(Closing::Finishing, DownReason::ShutDown),
                 Some(Stop::Removed) => return End::Down(DownReason::Removed),
@@ -395,7 +396,7 @@ impl Driver {
                     Some(offer) => return Some(offer),
                     None => continue,
                 },
-                _ = self.desired.changed() => match self.desired.borrow_and_update().stop {
+                _ = self.desired.changed() => match self.desired.read_and_update(|desired| desired.stop) {
                     Some(Stop::Removed) => return None,
                     Some(Stop::ShutDown) => ClosingEvent::Stop,
                     None => continue,
@@ -538,7 +539,7 @@ impl Driver {
         self.peer.status.lock().state = state;
         // A peer that is being removed must not report its state. A new `Peer` with the same name may already exist,
         // and the report would overwrite the new peer's state in `watches`.
-        let is_running = || self.desired.borrow().stop.is_none();
+        let is_running = || self.desired.read(|desired| desired.stop).is_none();
         self.context.watches.set(&self.peer.name, Some(state), is_running);
     }
 }
@@ -548,7 +549,7 @@ impl Drop for Driver {
         let unsent = self.peer.outbox.close();
         self.fail_calls(&unsent);
         self.peer.lose_flows();
-        let removed = self.desired.borrow().stop == Some(Stop::Removed);
+        let removed = self.desired.read(|desired| desired.stop) == Some(Stop::Removed);
         self.peer.bulk.end(if removed { Close::Removed } else { Close::ShutDown });
         self.peer.lane_state.send_replace(LaneState::Ended);
     }
