@@ -425,7 +425,9 @@ impl Peer {
 
     fn map_push_error(&self, pushed: Result<(), PushError>) -> Result<(), SendError> {
         pushed.map_err(|error| match error {
-            PushError::NoLane if self.desired.read(|desired| desired.stop) == Some(Stop::ShutDown) => SendError::ShutDown,
+            PushError::NoLane if self.desired.read(|desired| desired.stop) == Some(Stop::ShutDown) => {
+                SendError::ShutDown
+            }
             PushError::NoLane => self.not_connected(),
             error => self.outbox.send_error(error),
         })

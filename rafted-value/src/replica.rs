@@ -73,7 +73,7 @@ pub use self::sleep_wake::IdleState;
 pub(crate) use self::standalone_membership::Changed;
 use self::standalone_membership::Standalone;
 pub use self::status_watch::StatusChanges;
-use checked_locks::{AtomicBool, AtomicU64, Mutex};
+use checked_locks::{AtomicBool, AtomicU64, Mutex, Subscription};
 
 use crate::config::GroupConfig;
 use crate::error::{InitializeError, MembersError, StartError};
@@ -86,7 +86,6 @@ use crate::replica::hibernation::Sleeper;
 use crate::replica::snapshot_receiver::SnapshotReceiver;
 use crate::rpc::sender_identity::SenderIdentity;
 use crate::rpc::{Answer, ClusterTag, RequestBody};
-use crate::runtime::watch;
 use crate::status::{LogPosition, Member, ReplicaId, Role, Status};
 use crate::storage::store::Store;
 use crate::transport::{Body, BoxFuture, Handler, Transport};
@@ -210,7 +209,7 @@ impl UntypedReplica {
     }
 
     /// Subscribes to the number of applied entries: the last applied index + 1, or 0 before the first entry.
-    pub fn applied(&self) -> watch::Receiver<u64> {
+    pub fn applied(&self) -> Subscription<u64> {
         self.inner.shared.applied_count()
     }
 
@@ -345,7 +344,7 @@ impl UntypedReplica {
             let stored = status.last_log_index.map_or(0, |last| last + 1);
             // The member may need a heartbeat to learn which entries are committed.
             self.inner.sleeper.wake_for_event();
-            let request = RequestBody::HasApplied { entries: if serves { *self.applied().borrow() } else { stored } };
+            let request = RequestBody::HasApplied { entries: if serves { self.applied().get() } else { stored } };
             let answer = self.inner.peers.ask(id, &member, request, BACKLOG_ANSWER_TIMEOUT).await;
             if serves { answer == Some(Answer::NotYet) } else { answer != Some(Answer::Done) }
         }

@@ -271,16 +271,6 @@ impl AsyncRuntime for Runtime {
     }
 }
 
-/// The watch channels of this crate's own code. These are tokio's channels, except in tests, where waiting tasks must
-/// wake in a deterministic order.
-#[cfg(not(test))]
-pub(crate) use tokio::sync::watch;
-
-#[cfg(test)]
-pub(crate) mod watch {
-    pub(crate) use super::watch_channel::{Receiver, Sender};
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -11,5 +11,7 @@ mod order;
 pub mod pauses;
 
 pub use atomics::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize};
-pub use locks::{Condvar, Guard, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard, shared_waits_for_disk, waits_for_disk};
+pub use locks::{
+    Condvar, Guard, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard, shared_waits_for_disk, waits_for_disk,
+};
 pub use order::blocking;

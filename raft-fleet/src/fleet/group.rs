@@ -6,6 +6,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
+use checked_locks::Subscription;
 use rafted_value::encoded::{reply_of, send_query, send_readable};
 use rafted_value::error::ExportError;
 use rafted_value::error::{NotHappened, QueryError};
@@ -14,7 +15,6 @@ use rafted_value::requests::{IdempotencyKey, Watch};
 use rafted_value::routing::GroupClient;
 use rafted_value::{CommandError, Context, LogTime, Role, Value, awaited};
 use tokio::io::AsyncWrite;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::replicas::Hosted;
@@ -202,9 +202,9 @@ impl<V: Value> LedReplica<V> {
         self.hosted.replica.processor_time()
     }
 
-    /// A receiver that is notified whenever this node has applied more of the group's log. It is closed when the
+    /// A subscription that is notified whenever this node has applied more of the group's log. It is closed when the
     /// replica has stopped.
-    pub fn applied(&self) -> watch::Receiver<u64> {
+    pub fn applied(&self) -> Subscription<u64> {
         self.hosted.replica.applied()
     }
 

@@ -91,8 +91,8 @@ async fn join_and_follow(node: Arc<Node>) {
 /// Stops the replicas and connections when the node has failed. A failed write to the log also counts as a failure of
 /// the node.
 async fn stop_on_failure(node: Arc<Node>) {
-    let mut storage = node.store.failed();
-    let storage_failed = async { storage.wait_for(Option::is_some).await.ok()?.clone() };
+    let mut storage = node.store.failure();
+    let storage_failed = async { storage.wait_for_some(Option::clone).await.ok() };
     let failure = tokio::select! {
         failure = node.failed() => failure,
         Some(reason) = storage_failed => {

@@ -109,7 +109,7 @@ async fn leader_confirms(node: &Node, status: &Status) -> bool {
 /// apply more entries.
 async fn follow_own(view: &View, hosted: &Hosted) {
     let mut applied = hosted.replica.applied();
-    applied.borrow_and_update();
+    applied.mark_seen();
     let together = Instant::now() + BATCH_DELAY_PER_GROUP.saturating_mul(view.get().count_groups());
     copy_own(view, hosted);
     match tokio::time::timeout(CHECK_INTERVAL, applied.changed()).await {

@@ -78,7 +78,7 @@ async fn announce_while_leading(fleet: &Fleet, keyspaces: &LedReplica<Keyspaces>
     let mut applied = keyspaces.applied();
     let mut announced: Option<(u64, Instant)> = None;
     while keyspaces.leads() {
-        applied.borrow_and_update();
+        applied.mark_seen();
         let Some(revision) = keyspaces.read(|keyspaces, _| keyspaces.revision) else { return };
         let again = match announced {
             Some((last, at)) if last == revision && at.elapsed() < REPEAT_INTERVAL => at + REPEAT_INTERVAL,

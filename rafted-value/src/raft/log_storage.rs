@@ -6,6 +6,7 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 
 use bytes::Bytes;
+use checked_locks::Published;
 use futures_util::{Stream, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend};
@@ -15,7 +16,6 @@ use crate::raft_types::{
     Entry, EntryData, LogId, Types, Vote, decode_payload, encode_payload, entry, log_id, position, vote,
 };
 use crate::runtime::threads::Threads;
-use crate::runtime::watch;
 use crate::status::LogPosition;
 use crate::storage::store::ReplicaClaim;
 use crate::storage::wal::{LogEntry, ReplicaLogState, VoteRecord, Wal, until_written};
@@ -37,7 +37,7 @@ pub(crate) struct LogStore {
     #[allow(dead_code, reason = "held for its drop")]
     claim: Option<ReplicaClaim>,
     /// Announces the index after the last appended entry. Only the writer has this channel.
-    end: Option<watch::Sender<u64>>,
+    end: Option<Published<u64>>,
 }
 
 impl LogStore {
@@ -47,7 +47,7 @@ impl LogStore {
 
     /// Makes this the writer, which prevents a second instance of the replica from starting. After each append, the
     /// writer sends the index after the last entry to `end`.
-    pub(crate) fn into_writer(self, claim: ReplicaClaim, end: watch::Sender<u64>) -> Self {
+    pub(crate) fn into_writer(self, claim: ReplicaClaim, end: Published<u64>) -> Self {
         Self { claim: Some(claim), end: Some(end), ..self }
     }
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use checked_locks::AtomicBool;
+use checked_locks::{AtomicBool, Subscription};
 use futures_util::Stream;
 use openraft::OptionalSend;
 use openraft::base::{BoxFuture, BoxStream};
@@ -34,7 +34,6 @@ use crate::rpc::labeler::Labeler;
 use crate::rpc::sender_identity::SenderIdentity;
 use crate::rpc::{Answer, Append, RequestBody};
 use crate::runtime::round_window::RoundWindow;
-use crate::runtime::watch;
 use crate::status::{Member, ReplicaId};
 use crate::storage::snapshot::{SnapshotBody, SnapshotThrottle};
 use crate::transport::{Transport, TransportError, transfer_time};
@@ -59,7 +58,7 @@ pub(crate) struct Network {
     pub(crate) asleep: Arc<AtomicBool>,
     pub(crate) round_trips: Arc<RoundTrips>,
     /// The index after the last entry that was appended to this replica's log.
-    pub(crate) log_end: watch::Receiver<u64>,
+    pub(crate) log_end: Subscription<u64>,
 }
 
 /// The client for one other replica.
@@ -268,6 +267,7 @@ const BACKOFF_ASLEEP: Duration = Duration::from_secs(60);
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use checked_locks::Published;
 
     use super::*;
     use crate::raft_types::{EntryData, entry, log_id, vote};
@@ -302,7 +302,7 @@ mod tests {
     async fn client_over(transport: Arc<dyn Transport>) -> RaftClient {
         let sender = SenderIdentity::new(ClusterTag::default(), "g", ReplicaId::new(1).unwrap(), 0);
         let throttle = SnapshotThrottle::new(Arc::new(crate::clock::TokioClock::default()));
-        let ((labeler, window, asleep, round_trips), log_end) = (Default::default(), watch::Sender::new(0).subscribe());
+        let ((labeler, window, asleep, round_trips), log_end) = (Default::default(), Published::new(0).subscribe());
         let mut network = Network { sender, labeler, transport, throttle, window, asleep, round_trips, log_end };
         network.new_client(2, &Member::default()).await
     }

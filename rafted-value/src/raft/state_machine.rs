@@ -33,7 +33,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use checked_locks::{AtomicBool, AtomicU64, Mutex, RwLock};
+use checked_locks::{AtomicBool, AtomicU64, Mutex, Published, RwLock, Subscription};
 use futures_util::{Stream, StreamExt};
 use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -47,7 +47,6 @@ use crate::raft::log_storage::LogStore;
 use crate::raft::snapshot_schedule::{Amount, Backlog};
 use crate::raft_types::{LogId, SnapshotMeta, StoredMembership, Types};
 use crate::runtime::threads::Threads;
-use crate::runtime::watch;
 use crate::sessions::command_envelope::CommandId;
 use crate::sessions::session_table::Sessions;
 use crate::sessions::shared_entry;
@@ -108,7 +107,7 @@ pub(crate) struct Shared {
     /// write has failed, because that format cannot represent the value's current content.
     outgrew_older_form: AtomicBool,
     /// The last applied index + 1; 0 before the first entry is applied.
-    applied: watch::Sender<u64>,
+    applied: Published<u64>,
     /// Notified when this program cannot answer a query. The leadership should then move, because another member may
     /// run a different release of the program that can answer the query.
     needs_other_leader: Notify,
@@ -174,7 +173,7 @@ impl Shared {
             build_requests: BuildRequests::default(),
             needs_log: AtomicBool::new(false),
             outgrew_older_form: AtomicBool::new(false),
-            applied: watch::Sender::new(0),
+            applied: Published::new(0),
             needs_other_leader: Notify::new(),
             hooks: OnceLock::new(),
             table: OnceLock::new(),
@@ -231,7 +230,7 @@ impl Shared {
     }
 
     /// Subscribes to the number of applied entries, which is the last applied index + 1.
-    pub(crate) fn applied_count(&self) -> watch::Receiver<u64> {
+    pub(crate) fn applied_count(&self) -> Subscription<u64> {
         self.applied.subscribe()
     }
 

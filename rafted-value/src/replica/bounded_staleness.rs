@@ -27,14 +27,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use checked_locks::{AtomicBool, Mutex};
+use checked_locks::{AtomicBool, Mutex, Published, Subscription};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::raft::state_machine::Shared;
 use crate::replica::peers::{Peers, known_leader};
 use crate::replica::read_index::{Read, ReadError};
 use crate::rpc::{Answer, RequestBody};
-use crate::runtime::watch;
 use crate::stats;
 
 /// The maximum number of bounded-staleness queries that wait at one replica. Further queries are refused.
@@ -69,19 +68,24 @@ impl Proof {
 /// The state that all bounded-staleness queries share at one replica.
 pub(crate) struct Freshness {
     /// The latest proof. Its `asked_at` never decreases.
-    proof: watch::Sender<Option<Proof>>,
-    /// The latest proof whose entries are known to be applied. Queries keep using it while a newer proof waits for its
-    /// entries. This matters because the newer proof's entries may never arrive, for instance if the leader fails.
-    usable: Mutex<Option<Proof>>,
+    proof: Published<Option<Proof>>,
+    kept: Mutex<KeptProofs>,
     /// Whether a query has asked for a new proof without waiting for it.
     is_renewal_wanted: AtomicBool,
-    /// The latest spare proof, followed by an earlier one whose entries are applied.
-    spares: Mutex<[Option<Proof>; 2]>,
     is_spare_wanted: AtomicBool,
     /// The latest time for which any query has needed a proof. A proof whose `asked_at` is this time or later satisfies
     /// all waiting queries.
-    demand: watch::Sender<Duration>,
+    demand: Published<Duration>,
     room: Semaphore,
+}
+
+#[derive(Default)]
+struct KeptProofs {
+    /// The latest proof whose entries are known to be applied. Queries keep using it while a newer proof waits for its
+    /// entries. This matters because the newer proof's entries may never arrive, for instance if the leader fails.
+    usable: Option<Proof>,
+    /// The latest spare proof, followed by an earlier one whose entries are applied.
+    spares: [Option<Proof>; 2],
 }
 
 /// Too many queries are waiting.
@@ -91,12 +95,11 @@ pub(crate) struct TooManyWaiting;
 impl Default for Freshness {
     fn default() -> Self {
         Self {
-            proof: watch::Sender::new(None),
-            usable: Mutex::new(None),
+            proof: Published::new(None),
+            kept: Mutex::default(),
             is_renewal_wanted: AtomicBool::new(false),
-            spares: Mutex::new([None; 2]),
             is_spare_wanted: AtomicBool::new(false),
-            demand: watch::Sender::new(Duration::ZERO),
+            demand: Published::new(Duration::ZERO),
             room: Semaphore::new(MAX_WAITING),
         }
     }
@@ -105,23 +108,19 @@ impl Default for Freshness {
 impl Freshness {
     /// Waits until the value has everything that was committed at the time `needed` on this node's monotonic clock.
     /// This may take forever, so set a timeout. Once this future is dropped, no further rounds are started for it.
-    pub(crate) async fn reached(
-        &self,
-        needed: Duration,
-        mut applied: watch::Receiver<u64>,
-    ) -> Result<(), TooManyWaiting> {
+    pub(crate) async fn reached(&self, needed: Duration, mut applied: Subscription<u64>) -> Result<(), TooManyWaiting> {
         let covering = |proof: &Option<Proof>| proof.filter(|proof| proof.covers(needed));
-        let count = *applied.borrow();
+        let count = applied.get();
         if covering(&self.usable_with(count)).is_some() {
             return Ok(());
         }
         let _room = self.room.try_acquire().map_err(|_| TooManyWaiting)?;
         self.demand.send_modify(|latest| *latest = needed.max(*latest));
         let mut proofs = self.proof.subscribe();
-        let proof = proofs.wait_for(|proof| covering(proof).is_some()).await.map(|proof| *proof);
+        let proof = proofs.wait_for_some(covering).await;
         // These waits cannot fail: both senders live as long as the replica, and the caller's future keeps the replica
         // alive.
-        if let Ok(Some(proof)) = proof {
+        if let Ok(proof) = proof {
             let _ = applied.wait_for(|&count| count >= proof.entries).await;
         }
         Ok(())
@@ -129,26 +128,26 @@ impl Freshness {
 
     /// Returns the age of the latest proof whose entries are applied.
     pub(crate) fn age(&self, shared: &Shared) -> Duration {
-        let applied = *shared.applied_count().borrow();
+        let applied = shared.applied_count().get();
         self.usable_with(applied).map_or(Duration::MAX, |proof| shared.monotonic().saturating_sub(proof.asked_at))
     }
 
     /// Returns the latest proof whose entries are among the first `applied` entries of the log.
     fn usable_with(&self, applied: u64) -> Option<Proof> {
-        let latest = *self.proof.borrow();
+        let latest = self.proof.get();
         self.add_usable(latest.filter(|proof| applied >= proof.entries))
     }
 
     /// Records a proof whose entries are applied, and returns the latest such proof.
     fn add_usable(&self, proof: Option<Proof>) -> Option<Proof> {
-        let mut usable = self.usable.lock();
+        let usable = &mut self.kept.lock().usable;
         *usable = usable.iter().copied().chain(proof).max_by_key(|proof| proof.asked_at);
         *usable
     }
 
     /// Makes `proof` the latest proof. The previous proof stays usable if its entries are applied.
-    fn publish(&self, proof: Proof, applied: &watch::Receiver<u64>) {
-        let count = *applied.borrow();
+    fn publish(&self, proof: Proof, applied: &Subscription<u64>) {
+        let count = applied.get();
         self.usable_with(count);
         self.proof.send_replace(Some(proof));
     }
@@ -156,7 +155,7 @@ impl Freshness {
     /// Starts one round in the background, unless there is a proof for the time `wanted` or later. Call this after
     /// [`Self::reached`].
     pub(crate) fn renew_unless_covered(&self, wanted: Duration) {
-        let is_covered = self.proof.borrow().is_some_and(|proof| proof.covers(wanted));
+        let is_covered = self.proof.get().is_some_and(|proof| proof.covers(wanted));
         if !is_covered && !self.is_renewal_wanted.swap(true, Ordering::Relaxed) {
             // The value stays the same. The notification wakes `run`.
             self.demand.send_modify(|_| {});
@@ -166,7 +165,8 @@ impl Freshness {
     /// Starts one round in the background if the spare proof is missing or old. Call this when a message from the
     /// leader has arrived.
     pub(crate) fn renew_spare(&self, now: Duration) {
-        let is_recent = self.spares.lock()[0].is_some_and(|spare| spare.covers(now.saturating_sub(SPARE_INTERVAL)));
+        let is_recent =
+            self.kept.lock().spares[0].is_some_and(|spare| spare.covers(now.saturating_sub(SPARE_INTERVAL)));
         if !is_recent && !self.is_spare_wanted.swap(true, Ordering::Relaxed) {
             self.demand.send_modify(|_| {});
         }
@@ -175,12 +175,12 @@ impl Freshness {
     /// Keeps the result of a round that began at `asked_at` as the spare proof. `applied` counts the applied entries.
     pub(crate) fn keep_spare(&self, asked_at: Duration, entries: u64, applied: u64) {
         let usable = self.spare_with(applied);
-        *self.spares.lock() = [Some(Proof { asked_at, entries }), usable];
+        self.kept.lock().spares = [Some(Proof { asked_at, entries }), usable];
     }
 
     /// Returns the latest spare proof whose entries are among the first `applied` entries of the log.
     fn spare_with(&self, applied: u64) -> Option<Proof> {
-        self.spares.lock().iter().flatten().copied().find(|spare| applied >= spare.entries)
+        self.kept.lock().spares.iter().flatten().copied().find(|spare| applied >= spare.entries)
     }
 
     /// Like [`Self::reached`], but accepts the spare proof if no new proof arrives soon. `timeout` is the query's.
@@ -192,7 +192,7 @@ impl Freshness {
     ) -> Result<(), TooManyWaiting> {
         let spare = async {
             tokio::time::sleep(SPARE_AFTER.min(timeout / 2)).await;
-            let applied = *shared.applied_count().borrow();
+            let applied = shared.applied_count().get();
             self.spare_with(applied).filter(|spare| spare.covers(needed))
         };
         tokio::select! {
@@ -208,7 +208,7 @@ impl Freshness {
     /// Whether a query waits for a proof that does not exist yet.
     fn is_demanded(&self) -> bool {
         let waits = self.room.available_permits() < MAX_WAITING;
-        waits && !self.proof.borrow().is_some_and(|proof| proof.covers(*self.demand.borrow()))
+        waits && !self.proof.get().is_some_and(|proof| proof.covers(self.demand.get()))
     }
 }
 
@@ -221,7 +221,7 @@ pub(crate) async fn run(peers: Peers, reads: mpsc::Sender<Read>, shared: Arc<Sha
             let (asked_at, publishes) = (shared.monotonic(), is_for_queries());
             stats::count(stats::STALENESS_ROUNDS, shared.factory().type_name());
             if let Some(entries) = read_index(&peers, &reads).await {
-                let applied = *shared.applied_count().borrow();
+                let applied = shared.applied_count().get();
                 freshness.keep_spare(asked_at, entries, applied);
                 if publishes {
                     freshness.publish(Proof { asked_at, entries }, &shared.applied_count());
@@ -275,7 +275,7 @@ mod tests {
     #[tokio::test]
     async fn a_query_waits_for_a_proof_that_is_young_enough_and_for_its_entries() {
         let freshness = Freshness::default();
-        let applied = watch::Sender::new(3);
+        let applied = Published::new(3);
         let reached = freshness.reached(SECOND * 5, applied.subscribe());
         tokio::pin!(reached);
         assert!(futures_util::poll!(&mut reached).is_pending(), "the query must wait for a proof");
@@ -295,7 +295,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_proof_stays_usable_until_the_entries_of_the_next_one_are_applied() {
-        let (freshness, applied) = (Freshness::default(), watch::Sender::new(3));
+        let (freshness, applied) = (Freshness::default(), Published::new(3));
         freshness.publish(Proof { asked_at: SECOND, entries: 3 }, &applied.subscribe());
         freshness.publish(Proof { asked_at: SECOND * 2, entries: 4 }, &applied.subscribe());
         let reached = |needed| Box::pin(freshness.reached(needed, applied.subscribe()));
@@ -306,7 +306,7 @@ mod tests {
     #[tokio::test]
     async fn a_cancelled_query_needs_no_more_rounds() {
         let freshness = Freshness::default();
-        let applied = watch::Sender::new(0);
+        let applied = Published::new(0);
         {
             let reached = freshness.reached(SECOND, applied.subscribe());
             tokio::pin!(reached);

@@ -71,7 +71,7 @@ impl Comparer {
         let (mut applied, mut was_complete) = (self.shared.applied_count(), true);
         loop {
             sleep(DELAY).await;
-            applied.borrow_and_update();
+            applied.mark_seen();
             let mut is_due = false;
             if self.peers.raft.is_leader() && self.shared.version_in_use().is_some() {
                 let (is_complete, took) = self.compare(&mut *self.rests_until.lock().await).await;

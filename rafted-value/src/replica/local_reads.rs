@@ -49,7 +49,7 @@ impl UntypedReplica {
         }
         let answer = self.read_any(query).await?;
         // A majority of other members can commit an entry before this one has synced it.
-        let applied = *self.applied().borrow();
+        let applied = self.applied().get();
         let written = inner.raft.watch_log_progress().get().and_then(|point| point.last_log_id);
         if written < inner.raft.metrics().borrow_watched().local_committed {
             let hung = |_| NotHappened::stopped(group, format!("its disk has not synced the log within {limit:?}"));
@@ -63,7 +63,7 @@ impl UntypedReplica {
         let mut applied = self.applied();
         while applied.changed().await.is_ok() {
             while matches!(timeout(IDLE_AFTER, applied.changed()).await, Ok(Ok(()))) {}
-            let entries = *applied.borrow();
+            let entries = applied.get();
             sync_applied(&self.inner, entries).await;
         }
     }

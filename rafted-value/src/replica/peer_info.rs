@@ -37,6 +37,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use checked_locks::{Published, Subscription};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::Notify;
@@ -46,7 +47,6 @@ use crate::error::NotHappened;
 use crate::raft::state_machine::Shared;
 use crate::replica::peers::Peers;
 use crate::rpc::{Answer, RequestBody};
-use crate::runtime::watch;
 use crate::status::{Member, ReplicaId};
 use crate::value::LogTime;
 use crate::value::version_parts::VersionParts;
@@ -128,7 +128,7 @@ pub(crate) struct PeerInfo {
     peers: Peers,
     shared: Arc<Shared>,
     clock: Arc<SteadyClock>,
-    rounds: watch::Receiver<LatestRounds>,
+    rounds: Subscription<LatestRounds>,
     wanted: Arc<Notify>,
 }
 
@@ -137,13 +137,13 @@ pub(crate) struct PeerPoller {
     peers: Peers,
     shared: Arc<Shared>,
     clock: Arc<SteadyClock>,
-    rounds: watch::Sender<LatestRounds>,
+    rounds: Published<LatestRounds>,
     wanted: Arc<Notify>,
 }
 
 /// Creates a [`PeerInfo`], and the [`PeerPoller`] that supplies its answers. The caller must run the poller.
 pub(crate) fn new(peers: Peers, shared: Arc<Shared>, clock: Arc<SteadyClock>) -> (PeerInfo, PeerPoller) {
-    let (rounds, wanted) = (watch::Sender::new(LatestRounds::default()), Arc::new(Notify::new()));
+    let (rounds, wanted) = (Published::new(LatestRounds::default()), Arc::new(Notify::new()));
     let peer_info = PeerInfo {
         peers: peers.clone(),
         shared: shared.clone(),
@@ -171,7 +171,7 @@ impl PeerInfo {
             let lagging = self.peers.own_name().filter(|_| is_older).into_iter().collect();
             return Some(Err(NotHappened::VersionNotReadable { group, version, readable, lagging }));
         }
-        let round = self.rounds.borrow().complete.clone();
+        let round = self.rounds.read(|rounds| rounds.complete.clone());
         let age = |round: &Round| self.shared.monotonic().saturating_sub(round.asked_at);
         let check = |round: &Round| check_answers(self.shared.group(), (version, parts), in_use, &round.others);
         let checked = round.map(|round| (age(&round), check(&round)));
@@ -202,16 +202,16 @@ impl PeerInfo {
     pub(crate) async fn time(&mut self) -> Option<LogTime> {
         let now = self.shared.monotonic();
         let age = |round: &Round| now.saturating_sub(round.asked_at);
-        let latest = self.rounds.borrow().clocks.clone();
+        let latest = self.rounds.read(|rounds| rounds.clocks.clone());
         if latest.as_ref().is_none_or(|round| age(round) >= REFRESH_CLOCKS_AFTER) {
             self.wanted.notify_one();
         }
         let round = match latest.filter(|round| age(round) < MAX_AGE_OF_CLOCKS) {
             Some(round) => round,
             None => {
-                let is_young = |round: &Round| age(round) < MAX_AGE_OF_CLOCKS;
-                let rounds = self.rounds.wait_for(|rounds| rounds.clocks.as_ref().is_some_and(is_young)).await.ok()?;
-                rounds.clocks.clone()?
+                let young =
+                    |rounds: &LatestRounds| rounds.clocks.clone().filter(|round| age(round) < MAX_AGE_OF_CLOCKS);
+                self.rounds.wait_for_some(young).await.ok()?
             }
         };
         let time = round.time(&self.clock);

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use checked_locks::{Published, Subscription};
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::UntypedReplica;
@@ -25,7 +26,6 @@ use crate::membership::rollback_check::{AcknowledgedEntries, StoredState};
 use crate::raft::state_machine::Raft;
 use crate::raft_types::members_of;
 use crate::rpc::{Answer, DirectoryReport, RequestBody};
-use crate::runtime::watch;
 use crate::status::{Member, Members, ReplicaId};
 use crate::storage::store::Store;
 
@@ -53,21 +53,21 @@ pub(crate) struct Participation {
     replica: ReplicaId,
     raft: Raft,
     sleeper: Arc<Sleeper>,
-    state: watch::Sender<RejoinState>,
+    state: Published<RejoinState>,
     /// The members that have sent their addresses, by node.
-    introduced: watch::Sender<BTreeMap<String, Member>>,
+    introduced: Published<BTreeMap<String, Member>>,
 }
 
 impl Participation {
     pub(super) fn new(state: RejoinState, store: Store, replica: ReplicaId, sleeper: Arc<Sleeper>) -> Self {
-        let (state, introduced) = (watch::Sender::new(state), watch::Sender::new(BTreeMap::new()));
+        let (state, introduced) = (Published::new(state), Published::new(BTreeMap::new()));
         Self { store, replica, raft: sleeper.raft.clone(), sleeper, state, introduced }
     }
 
     pub(crate) fn state(&self) -> RejoinState {
         // A rollback affects all groups in the directory, and another group may have detected it. So first check the
         // store's flag, which all these groups share.
-        if *self.store.rolled_back().borrow() { RejoinState::RolledBack } else { *self.state.borrow() }
+        if self.store.rolled_back().get() { RejoinState::RolledBack } else { self.state.get() }
     }
 
     /// Waits until the replica participates. Returns `false` if it never will.
@@ -126,14 +126,13 @@ impl Participation {
     }
 
     /// The members that have sent their addresses, by node.
-    pub(crate) fn introduced(&self) -> watch::Receiver<BTreeMap<String, Member>> {
+    pub(crate) fn introduced(&self) -> Subscription<BTreeMap<String, Member>> {
         self.introduced.subscribe()
     }
 
     pub(super) fn add_introduced(&self, member: Member) -> Answer {
         let introduced = &self.introduced;
-        let known = introduced.borrow().get(&member.name).cloned();
-        let count = introduced.borrow().len();
+        let (known, count) = introduced.read(|all| (all.get(&member.name).cloned(), all.len()));
         let is_new = known.as_ref() != Some(&member) && (known.is_some() || count < MAX_INTRODUCED);
         if is_new {
             introduced.send_modify(|introduced| drop(introduced.insert(member.name.clone(), member)));

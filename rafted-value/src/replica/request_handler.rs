@@ -175,7 +175,7 @@ async fn answer_read_index(replica: &UntypedReplica, timeout: Duration) -> Answe
     let (queries, asked_at) = (&replica.inner.queries, replica.inner.shared.monotonic());
     match bounded_staleness::index_of(&queries.reads, timeout).await {
         Ok(entries) => {
-            let applied = *replica.applied().borrow();
+            let applied = replica.applied().get();
             queries.freshness.keep_spare(asked_at, entries, applied);
             Answer::ReadIndex { entries }
         }

@@ -192,7 +192,7 @@ impl UntypedReplica {
     /// Waits until all entries that are committed now are applied. Returns the number of applied entries.
     pub(super) async fn catch_up(&self) -> Result<u64, ScrubDelay> {
         match tokio::time::timeout(CATCH_UP_TIMEOUT, self.inner.queries.wait_until_current()).await {
-            Ok(true) => Ok(*self.applied().borrow()),
+            Ok(true) => Ok(self.applied().get()),
             _ if self.leads() || self.leader_node().is_none() => {
                 Err(ScrubDelay::fault("cannot reach a majority of its group; start the nodes that are down"))
             }

@@ -105,7 +105,7 @@ impl SnapshotReceiver {
     /// longer leads, the disk is full, or this replica has already applied all entries of the snapshot.
     async fn not_needed(&self, vote: Vote, meta: &SnapshotMeta) -> Option<Answer> {
         let own = self.raft.server_metrics().borrow_watched().vote;
-        let applied = *self.shared.applied_count().borrow();
+        let applied = self.shared.applied_count().get();
         if own > vote {
             return Some(Answer::Snapshot { vote: own });
         }

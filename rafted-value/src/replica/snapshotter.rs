@@ -26,8 +26,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use checked_locks::Mutex;
-use tokio::sync::{mpsc, oneshot, watch};
+use checked_locks::{Mutex, Published, Subscription};
+use tokio::sync::{mpsc, oneshot};
 
 use crate::raft::state_machine::{Built, Raft, Shared};
 use crate::raft_types::Metrics;
@@ -65,7 +65,7 @@ pub(crate) struct Snapshotter {
     /// The end of a purge that waits for a member.
     postponed: Mutex<Option<u64>>,
     /// The last entry that should be purged.
-    purge: watch::Sender<Option<u64>>,
+    purge: Published<Option<u64>>,
 }
 
 /// Work that a scrub needs (`scrub.rs`).
@@ -86,11 +86,11 @@ impl Snapshotter {
         snapshots: SnapshotStore,
         throttle: Arc<SnapshotThrottle>,
     ) -> Self {
-        Self { raft, shared, snapshots, throttle, postponed: Mutex::default(), purge: watch::Sender::default() }
+        Self { raft, shared, snapshots, throttle, postponed: Mutex::default(), purge: Published::default() }
     }
 
     /// Runs until the log is closed or the replica stops.
-    pub(crate) async fn run(self, mut pinned: watch::Receiver<Option<Pinned>>, mut jobs: mpsc::UnboundedReceiver<Job>) {
+    pub(crate) async fn run(self, mut pinned: Subscription<Option<Pinned>>, mut jobs: mpsc::UnboundedReceiver<Job>) {
         let compacting = async { while self.step(&mut pinned, &mut jobs).await.is_ok() {} };
         tokio::select! {
             biased;
@@ -103,9 +103,9 @@ impl Snapshotter {
     async fn ensure_purged(&self) -> Result<Infallible, ReplicaEnded> {
         let mut purge = self.purge.subscribe();
         loop {
-            purge.wait_for(|last| *last > self.purged()).await.map(drop).map_err(|_| ReplicaEnded)?;
+            purge.wait_for(|last| *last > self.purged()).await.map_err(|_| ReplicaEnded)?;
             tokio::time::sleep(PURGE_OVERDUE_AFTER).await;
-            let is_due = *purge.borrow_and_update() > self.purged();
+            let is_due = purge.get_and_update() > self.purged();
             if is_due && !self.raft.is_leader() {
                 // This replica was the leader when the purge was blocked, but no longer leads. Wait for the purge that
                 // follows its next snapshot, which removes these entries, too.
@@ -120,7 +120,7 @@ impl Snapshotter {
 
     async fn step(
         &self,
-        pinned: &mut watch::Receiver<Option<Pinned>>,
+        pinned: &mut Subscription<Option<Pinned>>,
         jobs: &mut mpsc::UnboundedReceiver<Job>,
     ) -> Result<(), ReplicaEnded> {
         let postponed = *self.postponed.lock();
@@ -129,7 +129,7 @@ impl Snapshotter {
             () = tokio::time::sleep(HELD_CHECK), if postponed.is_some() => self.purge(0).await?,
             changed = pinned.changed() => {
                 changed.map_err(|_| ReplicaEnded)?;
-                let pin = *pinned.borrow_and_update();
+                let pin = pinned.get_and_update();
                 if let Some(pin) = pin {
                     self.unpin(pin).await?;
                 }
@@ -185,7 +185,7 @@ impl Snapshotter {
     /// Purges the entries up to `last` on a full disk. As long as the log accepts commands, a leader keeps those that a
     /// member still needs, because that member may have no room for a snapshot.
     async fn unpin_early(&self, last: u64) -> Result<(), ReplicaEnded> {
-        if self.snapshotted() < Some(last) && *self.shared.applied_count().borrow() > last {
+        if self.snapshotted() < Some(last) && self.shared.applied_count().get() > last {
             self.build().await?;
         }
         let Some(end) = self.snapshotted().map(|index| index.min(last)) else { return Ok(()) };

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use checked_locks::{AtomicBool, AtomicU64, Mutex};
+use checked_locks::{AtomicBool, AtomicU64, Mutex, Published};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
@@ -51,7 +51,7 @@ impl UntypedReplica {
         factory: ValueFactory,
         transport: Arc<dyn Transport>,
     ) -> Result<Self, StartError> {
-        if *store.rolled_back().borrow() {
+        if store.rolled_back().get() {
             return Err(StoreError::RolledBack { path: store.dir() }.into());
         }
         let (replica, clock) = (spec.replica, store.clock());
@@ -70,14 +70,14 @@ impl UntypedReplica {
             snapshots = snapshots.with_table(table);
         }
         let (machine, logged) = read_stored(store, &spec, shared.clone(), snapshots.clone()).await?;
-        let (stored, synced) = (LogEnd::of(store.wal(), replica.get()), *shared.applied_count().borrow());
+        let (stored, synced) = (LogEnd::of(store.wal(), replica.get()), shared.applied_count().get());
         store.time().advance_to(shared.log_time());
         // The last settings in the log may not be committed yet. They are safe to use anyway, because openraft reads
         // only the heartbeat interval and the election timeouts from them.
         let core_config = logged.unwrap_or_else(|| GroupConfig::clone(&shared.config()));
         let sender = SenderIdentity::new(spec.cluster, &spec.group, replica, spec.incarnation);
         let asleep = Arc::new(AtomicBool::new(false));
-        let (round_trips, log_end) = (Arc::<RoundTrips>::default(), runtime::watch::Sender::new(0));
+        let (round_trips, log_end) = (Arc::<RoundTrips>::default(), Published::new(0));
         let network = Network {
             sender: sender.clone(),
             labeler: Labeler { types: shared.factory().types() },
@@ -209,14 +209,14 @@ async fn read_stored(
         // Check and apply the log here instead of leaving that to the core, for two reasons. First, this code can
         // return a precise error for an unreadable entry, whereas the core would just stop. Second, the core is slower:
         // it applies committed entries in batches of 64, and each batch is passed between two threads.
-        let next = *shared.applied_count().borrow();
+        let next = shared.applied_count().get();
         let committed = wal.state(replica).and_then(|state| state.committed);
         let apply = |entries| shared.replay(entries, committed);
         match log_compatibility::log(shared.factory(), &wal, replica, next, apply) {
             Ok(Ok(settings)) => {
                 check_size(&shared).map_err(|reason| StartError::Invalid(format!("group {group}: {reason}")))?;
                 // An applied entry may have changed nothing, if it was a late retry or had expired.
-                let applied = *shared.applied_count().borrow();
+                let applied = shared.applied_count().get();
                 Ok((machine, settings.filter(|(index, _)| *index >= applied).map(|(_, settings)| settings)))
             }
             Ok(Err(error)) => Err(StartError::Unreadable { group, reason: error.to_string() }),

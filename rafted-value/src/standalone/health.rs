@@ -32,7 +32,7 @@ impl<V: Value> Replica<V> {
             let message = format!("{name} does not answer: start it again. Remove it from {group} only if it is lost");
             problems.push(Problem::warning("node_unreachable", name, message));
         }
-        let failure = replica.store().failed().borrow().clone();
+        let failure = replica.store().failure().get();
         if let Some(reason) = failure {
             problems.push(Problem::critical("disk_failed", group, format!("the disk has failed: {reason}")));
         }

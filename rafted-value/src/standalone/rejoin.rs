@@ -18,6 +18,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use checked_locks::Subscription;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
@@ -139,7 +140,7 @@ impl RollbackCheck {
         let members = members.filter(|(id, _)| **id != status.replica && (waits || !notified.replicas.contains(id)));
         let mut nodes: BTreeSet<String> = members.map(|(_, member)| self.learn(member)).collect();
         let (InitialPeers::Founders(initial) | InitialPeers::Sponsors(initial)) = &self.initial_peers;
-        let introduced = self.member.replica.participation().introduced().borrow().clone();
+        let introduced = self.member.replica.participation().introduced().get();
         let others = initial.iter().cloned().chain(introduced.values().map(|member| self.learn(member)));
         nodes.extend(others.filter(|node| waits || !notified.nodes.contains(node)));
         nodes.remove(self.member.route.here());
@@ -220,7 +221,7 @@ impl RollbackCheck {
 }
 
 /// Waits until the watched value is `true`.
-async fn wait_until_true(watched: &mut tokio::sync::watch::Receiver<bool>) {
+async fn wait_until_true(watched: &mut Subscription<bool>) {
     // This cannot fail, because the replica holds the store, which holds the sender.
-    let _ = watched.wait_for(|is_set| *is_set).await.map(drop);
+    let _ = watched.wait_for(|is_set| *is_set).await;
 }

@@ -29,10 +29,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use checked_locks::Mutex;
+use checked_locks::{Mutex, Published, Subscription};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use tokio::sync::watch;
 
 use self::apply_threads::ApplyThreads;
 use self::founder_promises::PendingPromise;
@@ -76,7 +75,7 @@ struct StoreState {
     starts: Starts,
     /// Whether the directory was restored from an older copy. This is detected when another node remembers a start of
     /// this directory that is missing from `starts`.
-    rolled_back: watch::Sender<bool>,
+    rolled_back: Published<bool>,
     /// The latest known start of each other node. This is a copy of `node.seen` that can be read without waiting for
     /// the disk.
     seen: Mutex<BTreeMap<u64, Start>>,
@@ -320,7 +319,7 @@ impl Store {
                 name,
                 node_id,
                 starts,
-                rolled_back: watch::Sender::new(false),
+                rolled_back: Published::new(false),
                 seen,
                 node,
                 promises,
@@ -386,7 +385,7 @@ impl Store {
         detail: Vec<u8>,
     ) -> impl Future<Output = Result<ReplicaId, StoreError>> + Send {
         async move {
-            if *self.inner.rolled_back.borrow() {
+            if self.inner.rolled_back.get() {
                 return Err(StoreError::RolledBack { path: self.dir() });
             }
             let replica = ReplicaId::random();
@@ -429,7 +428,16 @@ impl Store {
 
     /// Watches for a failure of the log. The value becomes `Some(reason)` when the log cannot be written or synced.
     /// From then on, no write is acknowledged, so you should exit the process.
-    pub fn failed(&self) -> watch::Receiver<Option<String>> {
+    pub fn failed(&self) -> tokio::sync::watch::Receiver<Option<String>> {
+        let mut receiver = self.inner.wal.poisoned_for_users().subscribe();
+        if self.failure().has_changed() {
+            receiver.mark_changed();
+        }
+        receiver
+    }
+
+    /// Like [`Store::failed`], but the result gives copies of the reason instead of guards.
+    pub fn failure(&self) -> Subscription<Option<String>> {
         self.inner.wal.poisoned()
     }
 
@@ -472,7 +480,7 @@ impl Store {
             let store = self.clone();
             let close = move || {
                 // A detected rollback is reported before it is written, so a quick stop could overtake that write.
-                let is_rolled_back = *store.inner.rolled_back.borrow();
+                let is_rolled_back = store.inner.rolled_back.get();
                 if let Err(error) = store.update_node(|node| node.rolled_back |= is_rolled_back) {
                     tracing::error!(%error, "the directory could not be marked as an old copy: wipe it");
                 }

@@ -65,8 +65,8 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use checked_locks::{Condvar, Mutex, MutexGuard};
-use tokio::sync::{Notify, watch};
+use checked_locks::{Condvar, Mirror, Mutex, MutexGuard, Published, Subscription};
+use tokio::sync::Notify;
 
 #[cfg(test)]
 pub(crate) use self::appender::AppendStep;
@@ -120,7 +120,8 @@ struct WalShared {
     work_for_task: Notify,
     /// Notified after each written batch, because the queue may then have room again.
     room: Notify,
-    poisoned: watch::Sender<Option<String>>,
+    poisoned: Published<Option<String>>,
+    poisoned_for_users: Mirror<Option<String>>,
 }
 
 impl Wal {
@@ -161,13 +162,15 @@ impl Wal {
     }
 
     fn with_state(state: QueueState) -> Wal {
+        let poisoned = Published::new(None);
         let shared = WalShared {
             state: Mutex::new(state),
             work: Condvar::new(),
             #[cfg(any(test, feature = "test-store"))]
             work_for_task: Notify::new(),
             room: Notify::new(),
-            poisoned: watch::Sender::new(None),
+            poisoned_for_users: Mirror::new(poisoned.subscribe()),
+            poisoned,
         };
         Wal {
             handle: Arc::new(Handle {
@@ -439,8 +442,8 @@ impl Wal {
     /// records *pin* a segment: before the log can free the segment, it must copy these records to a newer segment. The
     /// log sends the notification shortly before it starts to copy, and only to replicas with a lot of live data in
     /// that segment.
-    pub(crate) fn pinned(&self, replica: u64) -> watch::Receiver<Option<Pinned>> {
-        let pinned = watch::Sender::new(None);
+    pub(crate) fn pinned(&self, replica: u64) -> Subscription<Option<Pinned>> {
+        let pinned = Published::new(None);
         let receiver = pinned.subscribe();
         self.state_lock().pins.insert(replica, pinned);
         receiver
@@ -508,12 +511,16 @@ impl Wal {
 
     /// Watches for a failed write or sync. The watched value is the reason for the failure. If the log has already
     /// failed, the returned receiver reports a change immediately.
-    pub(crate) fn poisoned(&self) -> watch::Receiver<Option<String>> {
+    pub(crate) fn poisoned(&self) -> Subscription<Option<String>> {
         let mut poisoned = self.handle.shared.poisoned.subscribe();
-        if poisoned.borrow().is_some() {
+        if poisoned.read(Option::is_some) {
             poisoned.mark_changed();
         }
         poisoned
+    }
+
+    pub(crate) fn poisoned_for_users(&self) -> &Mirror<Option<String>> {
+        &self.handle.shared.poisoned_for_users
     }
 
     fn state_lock(&self) -> MutexGuard<'_, QueueState> {
@@ -641,6 +648,7 @@ impl WalShared {
             state.phase.clone()
         };
         self.poisoned.send_replace(Some(reason.to_owned()));
+        self.poisoned_for_users.update();
         self.room.notify_waiters();
         waiting.into_iter().for_each(|done| done(Err(error.error())));
     }

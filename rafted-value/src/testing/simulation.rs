@@ -19,7 +19,7 @@
 //! The simulation runs the crate's production code, including openraft. It replaces only the parts that depend on the
 //! machine: time (`clock.rs`), tasks and randomness (`runtime.rs`), threads (`runtime/threads.rs`) and the disk
 //! (`disk.rs`). To get the same trace from the same seed, the crate's `select!` calls poll their branches in a fixed
-//! order, and its watch channels wake their receivers in a fixed order (`runtime/watch_channel.rs`).
+//! order, and its watch channels wake their receivers in a fixed order (`checked_locks::Published`).
 
 mod thread_races;
 mod world;

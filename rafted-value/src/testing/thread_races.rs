@@ -8,6 +8,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use checked_locks::Published;
 use checked_locks::pauses::random;
 use checked_locks::runs::{Timers, on_thread, or_cancel, run, run_seeds};
 use futures_util::future::join_all;
@@ -22,7 +23,6 @@ use crate::disk::faulty::FaultyDisk;
 use crate::replica::UntypedReplica;
 use crate::rpc::ClusterTag;
 use crate::runtime::threads::Threads;
-use crate::runtime::watch;
 use crate::sessions::encoding::{decode_answer, decode_reply, encode_command, encode_query};
 use crate::status::LogPosition;
 use crate::storage::store::Store;
@@ -54,7 +54,7 @@ fn a_receiver_that_reads_before_it_subscribes_is_found() {
 /// only after they have read the value.
 async fn watch_rounds(subscribes_late: bool) {
     for _ in 0..ROUNDS {
-        let (sender, last) = (watch::Sender::new(0), 1 + random(2));
+        let (sender, last) = (Published::new(0), 1 + random(2));
         let (report, mut reports) = mpsc::unbounded_channel();
         let start = |_| on_thread(follow(sender.clone(), last, report.clone(), subscribes_late));
         let receivers = join_all((0..THREADS).map(start));
@@ -72,14 +72,9 @@ async fn watch_rounds(subscribes_late: bool) {
 }
 
 /// Receives changes until the channel closes, and returns the last value. Sends a report when it sees `last`.
-async fn follow(
-    sender: watch::Sender<u64>,
-    last: u64,
-    report: mpsc::UnboundedSender<()>,
-    subscribes_late: bool,
-) -> u64 {
+async fn follow(sender: Published<u64>, last: u64, report: mpsc::UnboundedSender<()>, subscribes_late: bool) -> u64 {
     let early = (!subscribes_late).then(|| sender.subscribe());
-    let mut seen = *sender.borrow();
+    let mut seen = sender.get();
     let mut receiver = early.unwrap_or_else(|| sender.subscribe());
     drop(sender);
     let mut report = Some(report);
@@ -89,7 +84,7 @@ async fn follow(
         }
         let changed = if random(3) == 0 { or_cancel(receiver.changed()).await } else { Some(receiver.changed().await) };
         match changed {
-            Some(Ok(())) => seen = *receiver.borrow(),
+            Some(Ok(())) => seen = receiver.get(),
             Some(Err(_)) => return seen,
             None => {}
         }

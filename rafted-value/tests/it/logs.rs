@@ -37,7 +37,7 @@ async fn entries_of_an_isolated_leader_are_truncated_from_its_log() {
     let others: Vec<&str> = THREE.into_iter().filter(|name| *name != old).collect();
     let replica = cluster.nodes[&old].replica.clone();
     cluster.all(&old).await.unwrap();
-    let before = *replica.applied().borrow() - 1;
+    let before = replica.applied().get() - 1;
     cluster.hub.isolate(&old, &THREE);
     let propose = |n| {
         let (replica, command) = (replica.clone(), encode_command::<Journal>(&Command::Add(n), None, 0).unwrap());

@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 use std::future::Future;
 use std::time::Duration;
 
+use checked_locks::Subscription;
 use futures_util::stream::{self, Fuse, FuturesOrdered};
 use futures_util::{Stream, StreamExt};
 use openraft::EntryPayload;
@@ -20,7 +21,6 @@ use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 
 use super::commit_coalescing::Coalescing;
 use crate::raft_types::{LogId, RpcResult, Types};
-use crate::runtime::watch;
 
 /// The maximum number of requests in flight. This is twice what `replica/batch_policy.rs` proposes in a round trip.
 const MAX_IN_FLIGHT: usize = 16;
@@ -52,13 +52,13 @@ pub(super) struct Pipeline<S> {
     requests: Fuse<S>,
     coalescing: Coalescing,
     /// The index after the last entry of the leader's log.
-    log_end: watch::Receiver<u64>,
+    log_end: Subscription<u64>,
     /// The requests in flight, the oldest first.
     sent: VecDeque<Sent>,
 }
 
 impl<S: Stream<Item = Request> + Send + Unpin> Pipeline<S> {
-    pub(super) fn new(requests: S, coalescing: Coalescing, log_end: watch::Receiver<u64>) -> Self {
+    pub(super) fn new(requests: S, coalescing: Coalescing, log_end: Subscription<u64>) -> Self {
         Self { requests: requests.fuse(), coalescing, log_end, sent: VecDeque::new() }
     }
 

@@ -97,7 +97,7 @@ impl Shared {
     /// `snapshot_schedule.rs` chooses the index up to which the log is purged, and it can choose only the end of a
     /// batch. With large batches, that index could be far later than intended.
     pub(crate) fn replay(&self, entries: Vec<LogEntry>, committed: Option<LogPosition>) -> io::Result<()> {
-        let is_next = entries.first().is_some_and(|first| first.index == *self.applied.borrow());
+        let is_next = entries.first().is_some_and(|first| first.index == self.applied.get());
         let committed = committed.filter(|_| is_next).map(|position| position.index);
         let read = |found: LogEntry| Ok((entry(found.term, found.index, decode_payload(found.payload)?), None));
         let known = entries.into_iter().filter(|found| Some(found.index) <= committed);

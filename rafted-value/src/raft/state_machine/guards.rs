@@ -93,7 +93,7 @@ impl Shared {
 
     /// Whether the replay has not passed the recorded digest yet.
     pub(crate) fn awaits_digest(&self) -> bool {
-        let applied = *self.applied.borrow();
+        let applied = self.applied.get();
         self.guards.state.lock().recorded.is_some_and(|digest| digest.position.index >= applied)
     }
 

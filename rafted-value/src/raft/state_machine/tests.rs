@@ -33,6 +33,6 @@ fn replay_applies_only_committed_entries_that_follow_without_a_gap() {
     for (name, entries, committed, expected) in table {
         let committed = committed.map(|index| LogPosition { term: 1, index });
         shared.replay(entries.map(entry).collect(), committed).unwrap();
-        assert_eq!(*shared.applied_count().borrow(), expected, "{name}");
+        assert_eq!(shared.applied_count().get(), expected, "{name}");
     }
 }

@@ -2,7 +2,7 @@
 //! id. Another node may remember a start of this directory that is missing from the directory's own records. In that
 //! case, the directory was restored from an older copy.
 
-use tokio::sync::watch;
+use checked_locks::Subscription;
 
 use super::Store;
 use crate::error::StoreError;
@@ -82,7 +82,7 @@ impl Store {
     }
 
     /// Watches whether this directory was found to be restored from an older copy.
-    pub(crate) fn rolled_back(&self) -> watch::Receiver<bool> {
+    pub(crate) fn rolled_back(&self) -> Subscription<bool> {
         self.inner.rolled_back.subscribe()
     }
 

@@ -22,7 +22,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::sync::watch;
+use checked_locks::Published;
 use tokio::time::Instant;
 
 use super::index::{Index, Item, Location};
@@ -154,7 +154,7 @@ pub(super) struct QueueState {
     pub(super) counters: Counters,
     /// One channel per replica. It reports the total size of the replica's records that are still needed in the oldest
     /// segment.
-    pub(super) pins: BTreeMap<u64, watch::Sender<Option<Pinned>>>,
+    pub(super) pins: BTreeMap<u64, Published<Option<Pinned>>>,
     pub(super) scrub: Scrub,
     kept_buffer: Vec<u8>,
 }

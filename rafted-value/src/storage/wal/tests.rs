@@ -122,9 +122,9 @@ fn removing_a_replica_closes_its_pinned_watch() {
     let wal = Wal::memory();
     wal.create(replica(1), no_callback());
     let pinned = wal.pinned(1);
-    assert!(pinned.has_changed().is_ok());
+    assert!(!pinned.is_closed());
     wal.remove(1, no_callback());
-    assert!(pinned.has_changed().is_err(), "removing the replica must close the channel");
+    assert!(pinned.is_closed(), "removing the replica must close the channel");
 }
 
 #[test]
@@ -416,7 +416,7 @@ fn a_failed_write_or_sync_stops_the_log_and_is_not_retried() {
         wal.create(replica(1), no_callback());
         step_all(&mut appender);
         let poisoned = wal.poisoned();
-        assert_eq!(*poisoned.borrow(), None);
+        assert_eq!(poisoned.get(), None);
         let (waiting, queued, later) = (Completion::default(), Completion::default(), Completion::default());
         for index in 0..30 {
             wal.append(1, vec![entry(1, index, &[0; 400])], no_callback());
@@ -431,8 +431,8 @@ fn a_failed_write_or_sync_stops_the_log_and_is_not_retried() {
         assert!(later.get().unwrap().unwrap_err().contains("restart the node"));
         assert_eq!(appender.step(), AppendStep::Stopped);
         assert_eq!(disk.operations(), operations, "nothing more is written or synced");
-        assert!(poisoned.borrow().is_some());
-        assert!(wal.poisoned().has_changed().unwrap(), "a receiver created after the failure must see it");
+        assert!(poisoned.get().is_some());
+        assert!(wal.poisoned().has_changed(), "a receiver created after the failure must see it");
         wal.close();
         let (wal, _appender) = open(&disk.restart(failing));
         assert_eq!(wal.replicas(), [replica(1)]);

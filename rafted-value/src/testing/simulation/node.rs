@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::sync::watch;
+use checked_locks::Subscription;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -67,7 +67,7 @@ pub(crate) struct RunningNode {
     pub(crate) scope: Scope,
     pub(crate) store: Store,
     pub(crate) replica: Option<UntypedReplica>,
-    failed: watch::Receiver<Option<String>>,
+    failed: Subscription<Option<String>>,
     /// The task that writes the log. `None` if a thread writes it.
     writer: Option<JoinHandle<()>>,
 }
@@ -107,7 +107,7 @@ impl Node {
             (store, Some(scope.spawn(write(appender, self.max_sync.clone()))))
         };
         environment.plant.on_start(&store);
-        let failed = store.failed();
+        let failed = store.failure();
         let mut running = RunningNode { scope, store, replica: None, failed, writer };
         let started = running.start_replica(&self.name, &self.disk, environment).await;
         self.start_at = None;
@@ -203,7 +203,7 @@ impl Node {
         if self.disk.crashed() {
             return Some(End::PowerLost);
         }
-        running.failed.borrow().is_some().then_some(End::Killed)
+        running.failed.get().is_some().then_some(End::Killed)
     }
 
     pub(crate) fn replica(&self) -> Option<&UntypedReplica> {

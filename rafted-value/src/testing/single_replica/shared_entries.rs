@@ -51,7 +51,7 @@ impl Value for Indexes {
 
 /// Sends the commands at the same time. Returns their replies, and the number of new log entries.
 async fn send(replica: &UntypedReplica, commands: Vec<Bytes>) -> (Vec<Option<u64>>, u64) {
-    let before = *replica.applied().borrow();
+    let before = replica.applied().get();
     let replies = join_all(commands.into_iter().map(|command| replica.propose(command, TIMEOUT))).await;
     // A snapshot may have replaced all entries.
     let end = replica.log_entries().last().map_or(before, |last| last.index + 1);
@@ -68,7 +68,7 @@ async fn started(store: &Store, config: GroupConfig) -> UntypedReplica {
 
 async fn settle(replica: &UntypedReplica) {
     let last = replica.log_entries().last().unwrap().index;
-    eventually("all entries are applied", || *replica.applied().borrow() > last).await;
+    eventually("all entries are applied", || replica.applied().get() > last).await;
 }
 
 #[tokio::test]

@@ -111,7 +111,7 @@ pub async fn serve(options: &PeerOptions) -> Result<()> {
     while let Some(line) = input.recv().await {
         ensure!(line == "count", "unknown node command {line:?}");
         let log = store.log_stats();
-        let applied: u64 = replicas.iter().map(|replica| *replica.untyped().applied().borrow()).sum();
+        let applied: u64 = replicas.iter().map(|replica| replica.untyped().applied().get()).sum();
         println!("{}", json!({ "applied": applied, "entries": log.entries, "batches": log.batches }));
     }
     Ok(())

@@ -79,7 +79,7 @@ pub async fn serve(options: &PeerOptions) -> Result<()> {
     while let Some(line) = input.recv().await {
         match line.as_str() {
             "count" => {
-                let (log, applied) = (store.log_stats(), *replica.untyped().applied().borrow());
+                let (log, applied) = (store.log_stats(), replica.untyped().applied().get());
                 let snapshot = replica.status().snapshot.map_or(0, |position| position.index + 1);
                 let (entries, batches) = (log.entries, log.batches);
                 let count = json!({ "applied": applied, "entries": entries, "batches": batches, "snapshot": snapshot });

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use checked_locks::Mutex;
+use checked_locks::{Mutex, Published};
 use futures_util::FutureExt;
 use futures_util::stream::BoxStream;
 use tokio::sync::{mpsc, oneshot};
@@ -61,13 +61,13 @@ enum Seen {
 /// Plays openraft's part.
 struct Leader<'a> {
     requests: mpsc::UnboundedSender<Request>,
-    log_end: watch::Sender<u64>,
+    log_end: Published<u64>,
     reports: Fuse<BoxStream<'a, Response>>,
 }
 
 impl<'a> Leader<'a> {
     fn new(follower: &'a Scripted) -> Self {
-        let ((requests, mut receiver), log_end) = (mpsc::unbounded_channel(), watch::Sender::new(0));
+        let ((requests, mut receiver), log_end) = (mpsc::unbounded_channel(), Published::new(0));
         let input = stream::poll_fn(move |context| receiver.poll_recv(context));
         let pipeline = Pipeline::new(input, Coalescing::new(Arc::default()), log_end.subscribe());
         Self { requests, log_end, reports: pipeline.run(follower, Duration::from_secs(1)).boxed().fuse() }

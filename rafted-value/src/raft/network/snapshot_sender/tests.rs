@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 
-use checked_locks::Mutex;
+use checked_locks::{Mutex, Published};
 use tokio::sync::{Semaphore, oneshot};
 
 use super::*;
@@ -132,7 +132,7 @@ fn client(throttle: &Arc<SnapshotThrottle>, receivers: &Arc<Receivers>, to: u64)
         window: Arc::default(),
         asleep: Arc::default(),
         round_trips: Arc::default(),
-        log_end: crate::runtime::watch::Sender::new(0).subscribe(),
+        log_end: Published::new(0).subscribe(),
     };
     RaftClient { network, to, node: format!("n{to}"), warned_unreadable: false.into() }
 }

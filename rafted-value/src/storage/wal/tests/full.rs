@@ -69,7 +69,7 @@ fn without_any_room_callers_wait_and_nothing_is_lost() {
     let found = contents(&open(&disk.restart(5)).0);
     assert_eq!(found.0[&1].2.len(), reported.len());
     assert_eq!(appender.step(), AppendStep::Full);
-    assert_eq!(*wal.poisoned().borrow(), None);
+    assert_eq!(wal.poisoned().get(), None);
     disk.set_capacity(None);
     assert_eq!(step_all(&mut appender), AppendStep::Idle);
     assert_eq!(entries(&open(&disk.restart(5)).0, 1).len(), reported.len() + 1);
@@ -145,7 +145,7 @@ fn a_disk_that_is_temporarily_full_loses_nothing_and_blocks_no_caller_forever() 
         } else {
             roomy += 1
         }
-        assert_eq!(*wal.poisoned().borrow(), None, "{capacity} bytes");
+        assert_eq!(wal.poisoned().get(), None, "{capacity} bytes");
         // Power is lost while the log waits for room. Everything that was reported as durable must be there.
         let reported = durable.load(Ordering::SeqCst);
         let crashed = disk.restart(step);
