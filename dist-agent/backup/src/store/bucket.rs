@@ -1,4 +1,7 @@
 //! A store in an S3-compatible bucket. `rusty_s3` signs the requests, and parses the listings.
+//!
+//! `object_store` does not fit. It ignores `IsTruncated` in a listing, sends no `Content-MD5` with an object, takes
+//! each 404 for a missing object, and quotes whole answers, which may repeat the session token.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
