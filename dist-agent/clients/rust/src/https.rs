@@ -45,7 +45,7 @@ pub fn certificates(pem: &str) -> Result<Vec<Certificate<'static>>, &'static str
     Ok(found.iter().map(|one| Certificate::from_der(one).to_owned()).collect())
 }
 
-/// Returns a client for a server other than a node. It trusts only `roots`, or the public authorities if that is `None`.
+/// Returns a client for a server other than a node. It trusts only `roots`, or without them the public authorities.
 ///
 /// Each status counts as an answer. The client follows no redirect, because that could lead to a server without TLS, or
 /// turn a write into a successful GET.

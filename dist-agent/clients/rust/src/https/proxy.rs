@@ -8,8 +8,8 @@ use ureq::{Proxy, ProxyProtocol};
 
 const VARIABLES: [&str; 6] = ["ALL_PROXY", "all_proxy", "HTTPS_PROXY", "https_proxy", "HTTP_PROXY", "http_proxy"];
 
-/// Returns the first HTTP proxy of `ALL_PROXY`, `HTTPS_PROXY` and `HTTP_PROXY`, unless the URL's host is on loopback, or
-/// in one of the domains and networks of `NO_PROXY`.
+/// Returns the first HTTP proxy of `ALL_PROXY`, `HTTPS_PROXY` and `HTTP_PROXY`, unless the URL's host is on loopback,
+/// or in one of the domains and networks of `NO_PROXY`.
 ///
 /// `variable` reads an environment variable. `warn` gets a text for each unusable proxy that is skipped.
 pub fn proxy(url: &str, variable: impl Fn(&str) -> Option<String>, warn: impl Fn(&str)) -> Option<Proxy> {
