@@ -44,7 +44,7 @@ pub(crate) async fn watch_own_disk(node: Arc<Node>) {
         if waited >= HUNG_AFTER {
             let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(u64::MAX);
             report(&node, DiskReport { failure: None, waited_ms }).await;
-        } else if node.store.is_log_full() {
+        } else if node.store.space().is_log_full() {
             report(&node, DiskReport { failure: None, waited_ms: 0 }).await;
         } else if written != batches {
             (batches, written_at) = (written, Instant::now());

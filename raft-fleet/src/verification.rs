@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use rafted_value::ReplicaId;
-use rafted_value::hosting::StoredReplica;
+use rafted_value::hosting::{StoredReplica, Verifier};
 use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep};
 
@@ -109,7 +109,7 @@ async fn run_passes(node: &Node) {
 async fn pass(node: &Node) -> io::Result<()> {
     let bytes = node.store.table_stats().map_or(0, |stats| stats.disk_bytes);
     let rate = Some(MIN_BYTES_PER_SECOND.max(2 * bytes / node.config.verify_every().as_secs()));
-    let mut result = node.store.verify_log(rate).await.map(|damage| {
+    let mut result = Verifier::new(&node.store, rate).verify_log().await.map(|damage| {
         if let Some(reason) = &damage {
             tracing::error!(reason, "the log is damaged, so this node cannot start again");
         }
@@ -149,14 +149,15 @@ async fn verify(node: &Node, id: ReplicaId, bytes_per_second: Option<u64>) -> io
     if replicas.is_given_up(id) {
         return Ok(false);
     }
-    let first = node.store.verify_replica(id, bytes_per_second).await?;
+    let verifier = Verifier::new(&node.store, bytes_per_second);
+    let first = verifier.verify_replica(id).await?;
     let mut damage = first.clone();
     // A running replica has the content of its snapshot in memory.
     if let Some(hosted) = replicas.get(id).filter(|_| first.is_some())
-        && node.store.verify_snapshot(id).await?.is_some()
+        && verifier.verify_snapshot(id).await?.is_some()
         && tokio::time::timeout(REWRITE_TIMEOUT, hosted.replica.rewrite_snapshot()).await == Ok(true)
     {
-        damage = node.store.verify_replica(id, bytes_per_second).await?;
+        damage = verifier.verify_replica(id).await?;
     }
     let stored = replicas.stored_as(id).filter(|_| !replicas.is_given_up(id));
     let Some(StoredReplica { group, incarnation, .. }) = stored else { return Ok(false) };

@@ -150,7 +150,7 @@ pub mod hosting {
     pub use crate::replica::scrub::{ScrubDelay, Scrubber};
     pub use crate::replica::{IdleState, ReplicaSpec, StatusChanges, UntypedReplica};
     pub use crate::runtime::threads::spawn_blocking;
-    pub use crate::storage::store::{NodeIdentity, StoredReplica};
+    pub use crate::storage::store::{NodeIdentity, Space, StoredReplica, Verifier};
     pub use crate::storage::wal::WalStats;
     pub use crate::value::erased_value::ValueFactory;
 }

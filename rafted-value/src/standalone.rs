@@ -359,7 +359,7 @@ impl<V: Value> ReplicaBuilder<V> {
         let member = LocalMember { replica, me, route, transport, client };
         runtime::spawn_on(&mut tasks, Formation { member: member.clone(), join_mode, others }.run());
         // A store in memory cannot be restored from an older copy, so it needs no check.
-        if store.is_durable() {
+        if store.has_files() {
             runtime::spawn_on(&mut tasks, RollbackCheck { member: member.clone(), initial_peers }.run());
             runtime::spawn_on(&mut tasks, member.replica.clone().sync_when_idle());
         }

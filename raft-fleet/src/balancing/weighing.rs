@@ -53,17 +53,17 @@ fn weigh_group(hosted: &Hosted, weighers: &[Weigher]) -> Option<GroupWeight> {
 }
 
 async fn disk_space(store: &Store) -> Option<DiskSpace> {
-    let mut free = store.free_disk_bytes().await?;
+    let mut free = store.space().free_disk_bytes().await?;
     let reserve = store.table_stats().unwrap_or_default().reserve_bytes();
     if free < reserve {
         // The reserve exists for temporary files, so they never make a disk nearly full.
-        free += store.temporary_disk_bytes().await;
+        free += store.space().temporary_disk_bytes().await;
     }
     #[cfg(feature = "test-net")]
     if HAS_ENDLESS_ROOM.get() {
         free = u64::MAX;
     }
-    Some(DiskSpace { used: store.data_disk_bytes().await, free, reserve })
+    Some(DiskSpace { used: store.space().data_disk_bytes().await, free, reserve })
 }
 
 #[cfg(feature = "test-net")]

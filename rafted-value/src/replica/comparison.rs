@@ -63,7 +63,7 @@ impl Comparer {
     async fn keep_recording(&self) -> Infallible {
         loop {
             self.shared.guards.recorded.notified().await;
-            self.store.write_digests().await;
+            self.store.digests().write(&self.store).await;
         }
     }
 
@@ -115,7 +115,7 @@ impl Comparer {
 
     /// Returns whether all members have taken part, and how long this replica has computed.
     async fn compare(&self, rests_until: &mut Instant) -> (bool, Duration) {
-        let _permit = self.store.comparisons().acquire().await;
+        let _permit = self.store.digests().comparisons.acquire().await;
         let index = self.peers.raft.metrics().borrow_watched().last_log_index.unwrap_or(0);
         let others = self.peers.others();
         let ask = others
@@ -170,7 +170,7 @@ impl Comparer {
         let (copy, began) = (timeout(ENTRY_TIMEOUT, copying).await.ok()??, Instant::now());
         let digest = threads.run_long(move || copy.digest()).await.ok()?;
         self.shared.guards.state.lock().not_compared = digest.err();
-        self.store.note_digest(self.peers.sender.replica(), digest.ok()?).await;
+        self.store.digests().note(&self.store, self.peers.sender.replica(), digest.ok()?).await;
         self.shared.guards.recorded.notify_one();
         Some((digest.ok()?, began.elapsed()))
     }

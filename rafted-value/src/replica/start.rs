@@ -60,7 +60,7 @@ impl UntypedReplica {
         };
         let shared = Shared::new(spec.group.clone(), replica.get(), factory, clock.clone(), spec.config.clone());
         let (hook, is_compared) = (hook_runner::prepare(&shared), shared.factory().types().is_some());
-        if is_compared && let Some(digest) = store.digest_of(replica).await {
+        if is_compared && let Some(digest) = store.digests().get(store, replica).await {
             shared.expect_digest(digest);
         }
         let mut snapshots = store.snapshots_of(replica);

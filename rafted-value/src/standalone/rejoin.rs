@@ -164,7 +164,8 @@ impl RollbackCheck {
     /// The request is repeated until `node` returns either the current start or a start that is missing from the
     /// history.
     async fn ask(&self, node: String) -> Option<PeerReport> {
-        let (own, start) = self.member.replica.store().this_start();
+        let store = self.member.replica.store();
+        let (own, start) = (store.node_id(), store.starts().latest());
         let body = |after| RequestBody::Restarted { node: own, start, after, asker: self.member.me.clone() };
         let mut after = None;
         loop {
@@ -180,7 +181,7 @@ impl RollbackCheck {
             };
             match seen.start {
                 Some(known) if known == start => return Some(report(false)),
-                Some(known) if self.member.replica.store().lacks_start(known) => return Some(report(true)),
+                Some(known) if store.starts().lack(known) => return Some(report(true)),
                 // Repeat the request with `after` set to the start that the node has stored. Several attempts may be
                 // needed, because the stored start can change in between: this node's replica of another group may be
                 // reporting the current start, too.

@@ -55,7 +55,9 @@ use crate::storage::wal::WalConfig;
 use crate::storage::wal::{Done, ReplicaLogState, ReplicaRecord, Wal, WalError, WalStats, until_written};
 
 pub use self::config::{StoreConfig, StoreConfigBuilder};
+pub use self::space::Space;
 pub use self::unsafe_recovery::{Recovered, RecoveryError};
+pub use self::verifying::Verifier;
 
 /// The storage of a node: one log for all of its groups. Clones refer to the same store. The store is closed by
 /// [`Store::close`], or when the last clone is dropped.

@@ -153,7 +153,7 @@ async fn follow_data(kv: Kv, max_bytes: u64) {
         if let Some(tables) = fleet.store().table_stats() {
             let unmovable = bytes.saturating_sub(tables.active_bytes + tables.change_bytes);
             let left = room_below(max_bytes).saturating_sub(unmovable);
-            fleet.store().limit_movable_bytes(left.max(max_bytes / 100 * MIN_MOVABLE_PERCENT));
+            fleet.store().space().limit_movable_bytes(left.max(max_bytes / 100 * MIN_MOVABLE_PERCENT));
         }
         let next = to_publish(published, bytes, max_bytes);
         let records = next.and_then(|_| Records::measured(&meter, fleet.store().clock().wall(), max_bytes));

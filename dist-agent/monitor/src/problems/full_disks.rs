@@ -30,7 +30,7 @@ pub(super) fn if_deletions_fail(node: &str) -> String {
 }
 
 pub(super) fn unfit_snapshots(fleet: &Fleet) -> Option<Problem> {
-    let (groups, sizes): (Vec<String>, Vec<u64>) = fleet.store().unfit_snapshots().into_iter().unzip();
+    let (groups, sizes): (Vec<String>, Vec<u64>) = fleet.store().space().unfit_snapshots().into_iter().unzip();
     let (node, needed) = (fleet.name().as_str(), Size(sizes.into_iter().max()?));
     let message = format!(
         "the replicas of {} on {node} cannot catch up, because a snapshot needs {needed} of free disk space. Free some \

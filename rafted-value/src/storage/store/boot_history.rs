@@ -21,17 +21,6 @@ impl Store {
         &self.inner.starts
     }
 
-    /// The id of this node's data directory, and the current start.
-    pub(crate) fn this_start(&self) -> (u64, Start) {
-        (self.inner.node_id, self.inner.starts.latest())
-    }
-
-    /// Whether this directory's history is missing `seen`, a start that another node remembers. If so, the directory
-    /// was restored from an older copy.
-    pub(crate) fn lacks_start(&self, seen: Start) -> bool {
-        self.inner.starts.lack(seen)
-    }
-
     /// Records `start` as the latest start of the node `node_id`, but only if the currently recorded start equals
     /// `after` (compare-and-swap). Returns the start that is now recorded. The record is durable when this returns.
     ///
@@ -86,11 +75,6 @@ impl Store {
         self.inner.rolled_back.subscribe()
     }
 
-    /// Whether the store has a data directory. Only such a store can be restored from an older copy.
-    pub(crate) fn is_durable(&self) -> bool {
-        self.inner.files.is_some()
-    }
-
     /// Records that this directory was restored from an older copy. Its replicas stop, and it cannot be opened again.
     pub(crate) async fn note_rolled_back(&self) -> Result<(), StoreError> {
         self.inner.rolled_back.send_replace(true);
@@ -139,14 +123,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path(), "n1").await.unwrap();
         let replica = store.create_replica("jobs", 0, Vec::new()).await.unwrap();
-        let (node, first) = store.this_start();
-        assert!(store.is_new(replica) && !store.lacks_start(first));
+        let (node, first) = (store.node_id(), store.starts().latest());
+        assert!(store.is_new(replica) && !store.starts().lack(first));
         store.close().await;
         drop(store);
         let store = Store::open(dir.path(), "n1").await.unwrap();
         assert!(!store.is_new(replica));
-        let (same_node, second) = store.this_start();
-        assert!(node == same_node && second.boot == first.boot + 1 && !store.lacks_start(first));
-        assert!(store.lacks_start(Start { boot: second.boot, number: second.number.wrapping_add(1) }));
+        let (same_node, second) = (store.node_id(), store.starts().latest());
+        assert!(node == same_node && second.boot == first.boot + 1 && !store.starts().lack(first));
+        assert!(store.starts().lack(Start { boot: second.boot, number: second.number.wrapping_add(1) }));
     }
 }

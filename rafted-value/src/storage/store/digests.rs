@@ -49,11 +49,12 @@ impl Digest {
     }
 }
 
-pub(super) struct Digests {
+pub(crate) struct Digests {
     latest: OnceCell<Mutex<BTreeMap<ReplicaId, Digest>>>,
     is_unwritten: AtomicBool,
     writing: tokio::sync::Mutex<()>,
-    comparisons: Semaphore,
+    /// Has one permit for each comparison that may run.
+    pub(crate) comparisons: Semaphore,
 }
 
 impl Default for Digests {
@@ -63,43 +64,44 @@ impl Default for Digests {
     }
 }
 
-impl Store {
-    /// Has one permit for each comparison that may run.
-    pub(crate) fn comparisons(&self) -> &Semaphore {
-        &self.inner.digests.comparisons
+impl Digests {
+    pub(crate) async fn get(&self, store: &Store, replica: ReplicaId) -> Option<Digest> {
+        self.latest(store).await.lock().get(&replica).copied()
     }
 
-    pub(crate) async fn digest_of(&self, replica: ReplicaId) -> Option<Digest> {
-        self.digests().await.lock().get(&replica).copied()
-    }
-
-    /// Keeps a digest in memory, until [`Store::write_digests`] stores it.
-    pub(crate) async fn note_digest(&self, replica: ReplicaId, digest: Digest) {
-        if self.digests().await.lock().insert(replica, digest) != Some(digest) {
-            self.inner.digests.is_unwritten.store(true, Ordering::Release);
+    /// Keeps a digest in memory, until [`Digests::write`] stores it.
+    pub(crate) async fn note(&self, store: &Store, replica: ReplicaId, digest: Digest) {
+        if self.latest(store).await.lock().insert(replica, digest) != Some(digest) {
+            self.is_unwritten.store(true, Ordering::Release);
         }
     }
 
-    pub(crate) async fn write_digests(&self) {
-        let _turn = self.inner.digests.writing.lock().await;
-        if !self.inner.digests.is_unwritten.swap(false, Ordering::AcqRel) {
+    pub(crate) async fn write(&self, store: &Store) {
+        let _turn = self.writing.lock().await;
+        if !self.is_unwritten.swap(false, Ordering::AcqRel) {
             return;
         }
-        let mut latest = self.digests().await.lock().clone();
-        latest.retain(|replica, _| self.wal().state(replica.get()).is_some());
+        let mut latest = self.latest(store).await.lock().clone();
+        latest.retain(|replica, _| store.wal().state(replica.get()).is_some());
         let text: String = latest.iter().map(|(replica, digest)| digest.line(*replica)).collect();
-        if let Err(error) = self.replace_file(FILE, text.into()).await {
+        if let Err(error) = store.replace_file(FILE, text.into()).await {
             tracing::debug!(%error, "the digests were not stored");
         }
         tokio::time::sleep(WRITE_PAUSE).await;
     }
 
-    async fn digests(&self) -> &Mutex<BTreeMap<ReplicaId, Digest>> {
+    async fn latest(&self, store: &Store) -> &Mutex<BTreeMap<ReplicaId, Digest>> {
         let read = async || {
-            let text = self.read_text(FILE, MAX_FILE_BYTES).await;
+            let text = store.read_text(FILE, MAX_FILE_BYTES).await;
             Mutex::new(text.lines().filter_map(Digest::parse).collect())
         };
-        self.inner.digests.latest.get_or_init(read).await
+        self.latest.get_or_init(read).await
+    }
+}
+
+impl Store {
+    pub(crate) fn digests(&self) -> &Digests {
+        &self.inner.digests
     }
 }
 

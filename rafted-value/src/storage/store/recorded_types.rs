@@ -10,7 +10,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use versioned_types::{FIRST_VERSION, Record};
 
-use super::Store;
+use super::{NodeDir, Store};
 use crate::error::{StartError, StoreError};
 use crate::raft_types::data_of;
 use crate::sessions::command_envelope::{Command, Recipient};
@@ -57,20 +57,20 @@ impl Store {
             let mut cached = self.inner.types.lock().await;
             let (store, known) = (self.clone(), cached.clone());
             let check = move || -> Result<(bool, Record), StartError> {
-                let before = known.map_or_else(|| store.read_types(), Ok).map_err(|error| store.types_error(error))?;
+                let before = known.map_or_else(|| read_types(store.inner.files.as_ref()), Ok).map_err(|error| types_error(&store, error))?;
                 let mut record = before.clone();
                 for subject in &subjects {
                     let refused = |reason| StartError::Invalid(format!("{}: {reason}", subject.0));
-                    store.check_subject(subject, &mut record).map_err(refused)?;
+                    check_subject(&store, subject, &mut record).map_err(refused)?;
                 }
                 Ok((record != before, record))
             };
-            let (is_changed, record) = self.threads().run(check).await.map_err(|error| self.types_error(error))??;
+            let (is_changed, record) = self.threads().run(check).await.map_err(|error| types_error(self, error))??;
             if is_changed && self.has_files() {
                 let text = record.text();
                 let written = self.replace_file(FILE, format!("{}\n{text}", checksum(&text)).into()).await;
                 // Without the record, a later program could misread the data that this one writes.
-                written.map_err(|error| self.types_error(io::Error::other(error)))?;
+                written.map_err(|error| types_error(self, io::Error::other(error)))?;
             }
             *cached = Some(record);
             Ok(())
@@ -81,145 +81,146 @@ impl Store {
     /// Returns the oldest version in a replica's snapshot and log.
     pub(crate) async fn oldest_version(&self, replica: ReplicaId, parts: VersionParts) -> io::Result<Option<u32>> {
         let store = self.clone();
-        let scan = move || -> io::Result<Option<u32>> {
+        let find = move || -> io::Result<Option<u32>> {
             let mut oldest = None::<u32>;
-            store.scan(replica, &mut |version, _| {
+            scan(&store, replica, &mut |version, _| {
                 oldest = Some(parts.content(version).min(oldest.unwrap_or(u32::MAX)))
             })?;
             Ok(oldest)
         };
-        self.threads().run(scan).await?
+        self.threads().run(find).await?
     }
 
-    fn types_error(&self, error: io::Error) -> StartError {
-        StoreError::Io { path: self.dir().join(FILE), error }.into()
-    }
+}
 
-    fn read_types(&self) -> io::Result<Record> {
-        let Some(files) = &self.inner.files else { return Ok(Record::default()) };
-        let file = match files.disk.open_to_read(&files.dir.join(FILE)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Record::default()),
-            file => file?,
+fn read_types(files: Option<&NodeDir>) -> io::Result<Record> {
+    let Some(files) = files else { return Ok(Record::default()) };
+    let file = match files.disk.open_to_read(&files.dir.join(FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Record::default()),
+        file => file?,
+    };
+    let mut bytes = vec![0; file.len()? as usize];
+    file.read_at(&mut bytes, 0)?;
+    let content = String::from_utf8_lossy(&bytes);
+    let Some((_, text)) = content.split_once('\n').filter(|(first, text)| *first == checksum(text)) else {
+        return Err(io::Error::other("the file is damaged: delete it, and start the program that wrote the data"));
+    };
+    Ok(Record::parse(text))
+}
+
+fn types_error(store: &Store, error: io::Error) -> StartError {
+    StoreError::Io { path: store.dir().join(FILE), error }.into()
+}
+
+fn check_subject(store: &Store, (name, factory, replicas): &Subject, record: &mut Record) -> Result<(), String> {
+    let Some(types) = factory.types() else { return Ok(()) };
+    types.record.check_sizes()?;
+    if factory.lacks_older_pieces() {
+        return Err(format!(
+            "the value has its own `write_pieces`, so `versions!` cannot convert its snapshots. Implement \
+             `write_pieces_as` for the versions from {} on with `PieceWriter::write_as`, and use \
+             `PieceReader::read_as` in `read_pieces`",
+            types.oldest
+        ));
+    }
+    let (name, own) = (name.as_str(), types.stored(name));
+    let is_first = !record.iter().any(|(subject, ..)| subject == name);
+    let may_have_retired = types.has_parts && types.oldest > FIRST_VERSION;
+    if !is_first && !may_have_retired && own.is_in(record) {
+        return Ok(());
+    }
+    let mut survey = Survey::default();
+    for replica in replicas {
+        add_to_survey(store, *replica, (factory, types), is_first, &mut survey);
+    }
+    // A query shows the default of a new field even before any data has the field's version.
+    let in_use = survey.newest.map(|newest| own.versions_with_other_defaults(record).fold(newest, u32::max));
+    record.retain(|subject, version, _| subject != name || Some(version) <= in_use);
+    types.judge(&own.conflicts_with(record)).map_err(|lines| {
+        format!("a stored type has changed without a new version. The data is untouched.{lines}")
+    })?;
+    if !survey.is_doubtful {
+        record.extend(&own);
+    }
+    survey.refusal.map_or(Ok(()), Err)
+}
+
+/// Tries to read the data of retired versions. If nothing is recorded yet (`is_first`), also tries all other data,
+/// because wrong types in the record would lock out the right program.
+fn add_to_survey(
+    store: &Store,
+    replica: ReplicaId,
+    (factory, types): (&ValueFactory, &DescribedTypes),
+    is_first: bool,
+    survey: &mut Survey,
+) {
+    let scanned = scan(store, replica, &mut |schema, item| {
+        let (version, oldest) = (factory.version_parts().content(schema), types.oldest);
+        survey.newest = survey.newest.max(Some(version));
+        let is_retired = types.has_parts && version < oldest;
+        let is_unchecked = is_first && (oldest..=types.version).contains(&version);
+        if survey.refusal.is_some() || !(is_retired || is_unchecked) {
+            return;
+        }
+        let error = match item {
+            Item::Snapshot => snapshot_error(store, replica, factory),
+            Item::Result => None,
+            Item::Command { is_in_snapshot: true, .. } if !is_retired => None,
+            Item::Command { payload, .. } => factory.check(schema, payload).err(),
         };
-        let mut bytes = vec![0; file.len()? as usize];
-        file.read_at(&mut bytes, 0)?;
-        let content = String::from_utf8_lossy(&bytes);
-        let Some((_, text)) = content.split_once('\n').filter(|(first, text)| *first == checksum(text)) else {
-            return Err(io::Error::other("the file is damaged: delete it, and start the program that wrote the data"));
-        };
-        Ok(Record::parse(text))
-    }
-
-    fn check_subject(&self, (name, factory, replicas): &Subject, record: &mut Record) -> Result<(), String> {
-        let Some(types) = factory.types() else { return Ok(()) };
-        types.record.check_sizes()?;
-        if factory.lacks_older_pieces() {
-            return Err(format!(
-                "the value has its own `write_pieces`, so `versions!` cannot convert its snapshots. Implement \
-                 `write_pieces_as` for the versions from {} on with `PieceWriter::write_as`, and use \
-                 `PieceReader::read_as` in `read_pieces`",
-                types.oldest
+        let Some(error) = error else { return };
+        if is_retired {
+            survey.refusal = Some(format!(
+                "this node has data of version {version}, which `versions!({oldest}..)` has retired. Put the \
+                 attributes back until the stored data is converted on all nodes (`convert_stored_data`)"
+            ));
+        } else if factory.decides() && matches!(item, Item::Command { .. }) {
+            // With a decider, earlier releases have logged duplicates without a check. These never run.
+            survey.is_doubtful = true;
+        } else {
+            survey.refusal = Some(format!(
+                "the data of version {version} was written with other types ({error}). The data is untouched. \
+                 Start once with the former types; after that, this error names each change and its attribute"
             ));
         }
-        let (name, own) = (name.as_str(), types.stored(name));
-        let is_first = !record.iter().any(|(subject, ..)| subject == name);
-        let may_have_retired = types.has_parts && types.oldest > FIRST_VERSION;
-        if !is_first && !may_have_retired && own.is_in(record) {
-            return Ok(());
-        }
-        let mut survey = Survey::default();
-        for replica in replicas {
-            self.survey(*replica, (factory, types), is_first, &mut survey);
-        }
-        // A query shows the default of a new field even before any data has the field's version.
-        let in_use = survey.newest.map(|newest| own.versions_with_other_defaults(record).fold(newest, u32::max));
-        record.retain(|subject, version, _| subject != name || Some(version) <= in_use);
-        types.judge(&own.conflicts_with(record)).map_err(|lines| {
-            format!("a stored type has changed without a new version. The data is untouched.{lines}")
-        })?;
-        if !survey.is_doubtful {
-            record.extend(&own);
-        }
-        survey.refusal.map_or(Ok(()), Err)
+    });
+    // The replica reports the damage when it starts. Until then, it may have any version.
+    if scanned.is_err() {
+        survey.newest = Some(u32::MAX);
     }
+}
 
-    /// Tries to read the data of retired versions. If nothing is recorded yet (`is_first`), also tries all other data,
-    /// because wrong types in the record would lock out the right program.
-    fn survey(
-        &self,
-        replica: ReplicaId,
-        (factory, types): (&ValueFactory, &DescribedTypes),
-        is_first: bool,
-        survey: &mut Survey,
-    ) {
-        let scanned = self.scan(replica, &mut |schema, item| {
-            let (version, oldest) = (factory.version_parts().content(schema), types.oldest);
-            survey.newest = survey.newest.max(Some(version));
-            let is_retired = types.has_parts && version < oldest;
-            let is_unchecked = is_first && (oldest..=types.version).contains(&version);
-            if survey.refusal.is_some() || !(is_retired || is_unchecked) {
-                return;
-            }
-            let error = match item {
-                Item::Snapshot => self.snapshot_error(replica, factory),
-                Item::Result => None,
-                Item::Command { is_in_snapshot: true, .. } if !is_retired => None,
-                Item::Command { payload, .. } => factory.check(schema, payload).err(),
-            };
-            let Some(error) = error else { return };
-            if is_retired {
-                survey.refusal = Some(format!(
-                    "this node has data of version {version}, which `versions!({oldest}..)` has retired. Put the \
-                     attributes back until the stored data is converted on all nodes (`convert_stored_data`)"
-                ));
-            } else if factory.decides() && matches!(item, Item::Command { .. }) {
-                // With a decider, earlier releases have logged duplicates without a check. These never run.
-                survey.is_doubtful = true;
-            } else {
-                survey.refusal = Some(format!(
-                    "the data of version {version} was written with other types ({error}). The data is untouched. \
-                     Start once with the former types; after that, this error names each change and its attribute"
-                ));
-            }
-        });
-        // The replica reports the damage when it starts. Until then, it may have any version.
-        if scanned.is_err() {
-            survey.newest = Some(u32::MAX);
-        }
+fn snapshot_error(store: &Store, replica: ReplicaId, factory: &ValueFactory) -> Option<UpgradeError> {
+    // Only a running replica can open its table.
+    if factory.has_table() {
+        return None;
     }
-
-    fn snapshot_error(&self, replica: ReplicaId, factory: &ValueFactory) -> Option<UpgradeError> {
-        // Only a running replica can open its table.
-        if factory.has_table() {
-            return None;
-        }
-        match self.snapshots_of(replica).load(factory) {
-            Ok(Some((content, _))) => discard(content.value),
-            Err(SnapshotError::Unreadable(error)) => return Some(error),
-            _ => {}
-        }
-        None
+    match store.snapshots_of(replica).load(factory) {
+        Ok(Some((content, _))) => discard(content.value),
+        Err(SnapshotError::Unreadable(error)) => return Some(error),
+        _ => {}
     }
+    None
+}
 
-    /// Visits the snapshot and all commands, with their versions. This includes the commands before the snapshot,
-    /// because another member may need them.
-    fn scan(&self, replica: ReplicaId, visit: &mut dyn FnMut(u32, Item<'_>)) -> io::Result<()> {
-        if let Some(version) = self.snapshots_of(replica).stored_version()? {
-            visit(version, Item::Snapshot);
-        }
-        let snapshot = self.wal().state(replica.get()).and_then(|state| state.snapshot?.position);
-        let mut next = 0;
-        loop {
-            let entries = self.wal().read(replica.get(), next..u64::MAX, STEP_BYTES)?;
-            let Some(last) = entries.last() else { return Ok(()) };
-            next = last.index + 1;
-            for entry in &entries {
-                let is_in_snapshot = snapshot.is_some_and(|position| entry.index <= position.index);
-                let commands = data_of(&entry.payload).into_iter().flat_map(shared_entry::commands);
-                for command in commands.flat_map(Command::decode).filter(|command| command.to == Recipient::Value) {
-                    visit(command.schema, Item::Command { payload: &command.payload, is_in_snapshot });
-                    command.result.iter().for_each(|result| visit(result.version, Item::Result));
-                }
+/// Visits the snapshot and all commands, with their versions. This includes the commands before the snapshot,
+/// because another member may need them.
+fn scan(store: &Store, replica: ReplicaId, visit: &mut dyn FnMut(u32, Item<'_>)) -> io::Result<()> {
+    if let Some(version) = store.snapshots_of(replica).stored_version()? {
+        visit(version, Item::Snapshot);
+    }
+    let snapshot = store.wal().state(replica.get()).and_then(|state| state.snapshot?.position);
+    let mut next = 0;
+    loop {
+        let entries = store.wal().read(replica.get(), next..u64::MAX, STEP_BYTES)?;
+        let Some(last) = entries.last() else { return Ok(()) };
+        next = last.index + 1;
+        for entry in &entries {
+            let is_in_snapshot = snapshot.is_some_and(|position| entry.index <= position.index);
+            let commands = data_of(&entry.payload).into_iter().flat_map(shared_entry::commands);
+            for command in commands.flat_map(Command::decode).filter(|command| command.to == Recipient::Value) {
+                visit(command.schema, Item::Command { payload: &command.payload, is_in_snapshot });
+                command.result.iter().for_each(|result| visit(result.version, Item::Result));
             }
         }
     }

@@ -5,6 +5,7 @@ use super::value::{Counters, Order, Read};
 use crate::error::{CommandError, QueryError, StartError};
 use crate::replica::proposal::ProposeError;
 use crate::sessions::encoding::encode_query;
+use crate::storage::store::Verifier;
 
 /// Each of these reads meets the damaged row.
 const READS: [Read; 3] = [Read::Get(0), Read::Expect(0), Read::CountRows];
@@ -106,7 +107,8 @@ async fn a_verification_finds_nothing_in_changing_files_and_then_each_flipped_bi
     let mut group = Group::start(&[true], 8).await;
     let (store, replica) = (group.leader().store().clone(), group.leader().replica().spec().replica);
     let verify = async || {
-        (store.verify_replica(replica, Some(1 << 20)).await.unwrap(), store.verify_log(Some(1 << 20)).await.unwrap())
+        let verifier = Verifier::new(&store, Some(1 << 20));
+        (verifier.verify_replica(replica).await.unwrap(), verifier.verify_log().await.unwrap())
     };
     for _ in 0..10 {
         assert_eq!(tokio::join!(verify(), group.write(10, 7)), ((None, None), true));

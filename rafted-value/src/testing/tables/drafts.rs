@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::group::{Group, Node, eventually, settle};
 use super::value::ROW_BYTES;
+use crate::storage::store::Verifier;
 use crate::storage::wal::SnapshotPointer;
 
 /// Returns a group whose leader has a tree, and forks it even for small flushes.
@@ -75,7 +76,7 @@ async fn no_draft_replaces_a_tree_that_is_being_verified() {
     let mut group = drafting(&[true], 1_000).await;
     let (store, replica) = (group.leader().store().clone(), group.leader().replica().spec().replica);
     let trees = group.leader().files("tables");
-    let mut verifying = store.verify_replica(replica, Some(1 << 10));
+    let mut verifying = Verifier::new(&store, Some(1 << 10)).verify_replica(replica);
     assert!(tokio::time::timeout(Duration::from_millis(100), &mut verifying).await.is_err());
     assert!(group.flush().await);
     assert_eq!(group.leader().files("tables"), trees);

@@ -85,7 +85,7 @@ async fn an_idle_replica_flushes_when_its_limit_is_lowered() {
     assert!(group.write(1, 20).await);
     settle().await;
     assert!(group.leader().stats().change_bytes > 5 * ROW_BYTES);
-    group.leader().store().limit_movable_bytes(5 * ROW_BYTES);
+    group.leader().store().space().limit_movable_bytes(5 * ROW_BYTES);
     eventually("the changes are flushed", || group.leader().stats().change_bytes == 0).await;
     group.check().await;
 }

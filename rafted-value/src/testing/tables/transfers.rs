@@ -61,12 +61,12 @@ async fn a_member_refuses_a_snapshot_that_cannot_fit_and_needs_room_for_only_one
     let (table_bytes, member) = (group.leader().stats().disk_bytes, &group.nodes[1]);
     member.disk.set_capacity(Some(table_bytes));
     group.add(1).await;
-    let (name, needed) = eventually("the snapshot is refused", || member.store().unfit_snapshots().pop()).await;
+    let (name, needed) = eventually("the snapshot is refused", || member.store().space().unfit_snapshots().pop()).await;
     assert!(name == "g" && needed.abs_diff(table_bytes) < table_bytes / 8, "{needed} of {table_bytes} bytes");
     assert_eq!((group.transfers(), member.disk.is_full()), (0, false));
-    assert_eq!(group.leader().store().temporary_disk_bytes().await, needed, "the leader's copy is temporary");
+    assert_eq!(group.leader().store().space().temporary_disk_bytes().await, needed, "the leader's copy is temporary");
 
     member.disk.set_capacity(Some(member.disk.used_bytes() + table_bytes * 3 / 2));
     group.check().await;
-    assert_eq!((group.transfers(), group.nodes[1].store().unfit_snapshots()), (1, vec![]));
+    assert_eq!((group.transfers(), group.nodes[1].store().space().unfit_snapshots()), (1, vec![]));
 }

@@ -45,7 +45,7 @@ pub(super) async fn follow(fleet: Fleet) {
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         interval.tick().await;
-        let Some((free, tables)) = fleet.store().free_disk_bytes().await.zip(fleet.store().table_stats()) else {
+        let Some((free, tables)) = fleet.store().space().free_disk_bytes().await.zip(fleet.store().table_stats()) else {
             continue;
         };
         let reserve = tables.reserve_bytes();
@@ -69,9 +69,9 @@ pub(super) async fn follow(fleet: Fleet) {
 
 /// Whether the reserve would be free without the node's temporary files, and the log still has room.
 async fn is_shortage_temporary(store: &Store, free: u64, reserve: u64) -> bool {
-    let temporary = store.temporary_disk_bytes().await;
+    let temporary = store.space().temporary_disk_bytes().await;
     // The files may have been removed before they were counted.
-    let free = free.max(store.free_disk_bytes().await.unwrap_or(0));
+    let free = free.max(store.space().free_disk_bytes().await.unwrap_or(0));
     free > TableStats::LOG_RESERVE_BYTES / 2 && free.saturating_add(temporary) >= reserve
 }
 
