@@ -233,7 +233,7 @@ impl UntypedReplica {
     /// The processor time that this replica has spent on the value's commands and linearizable queries since it was
     /// started.
     pub fn processor_time(&self) -> Duration {
-        self.inner.shared.processor_time()
+        self.inner.shared.processor_time.total()
     }
 
     /// The number of calls to the `LeaderHook` that were dropped because its queue was full; 0 without a hook.

@@ -59,6 +59,7 @@ use crate::value::{Context, Host as _, LogTime};
 
 pub(crate) use self::answering::Answer;
 pub(crate) use self::builder::Builder;
+pub(crate) use self::processor_time::ProcessorTime;
 pub use self::processor_time::{add_processor_time, count_elapsed_time};
 pub(crate) use self::snapshot_permit::Built;
 
@@ -123,14 +124,19 @@ pub(crate) struct Shared {
     was_member: AtomicBool,
     /// The number of entries up to and including the last applied membership.
     membership_count: AtomicU64,
-    /// The result of [`Shared::processor_time`], in nanoseconds.
-    processor_nanos: AtomicU64,
+    pub(crate) processor_time: ProcessorTime,
     commands_per_entry: AtomicU64,
     /// See [`Shared::origin`].
     origin: AtomicU64,
     /// Whether idempotency keys fill their part of the sessions (`key_limit.rs`).
     is_key_limit_reached: AtomicBool,
     pub(crate) guards: guards::Guards,
+}
+
+/// Returns the [`Context::index`] of the command at `position` in the entry with the log index `entry`.
+fn context_index(factory: &ValueFactory, state: &Content, entry: u64, position: usize) -> u64 {
+    let is_shared = state.sessions.version_in_use().is_some_and(|version| factory.shares_entries(version));
+    if is_shared { shared_entry::command_index(entry, position) } else { entry }
 }
 
 fn entries_until(membership: &StoredMembership) -> u64 {
@@ -166,6 +172,7 @@ impl Shared {
         Arc::new(Self {
             group,
             factory,
+            processor_time: ProcessorTime { clock: clock.clone(), nanos: AtomicU64::new(0) },
             clock,
             state: RwLock::new(state),
             summary: Mutex::new(summary),
@@ -180,7 +187,6 @@ impl Shared {
             replica,
             was_member: AtomicBool::new(false),
             membership_count: AtomicU64::new(0),
-            processor_nanos: AtomicU64::new(0),
             commands_per_entry: AtomicU64::new(1),
             origin: AtomicU64::new(scrubbing::next_origin()),
             is_key_limit_reached: AtomicBool::new(false),
@@ -326,14 +332,8 @@ impl Shared {
         &self.build_requests
     }
 
-    /// Returns the [`Context::index`] of the command at `position` in the entry with the log index `entry`.
-    fn context_index(&self, state: &Content, entry: u64, position: usize) -> u64 {
-        let is_shared = state.sessions.version_in_use().is_some_and(|version| self.factory.shares_entries(version));
-        if is_shared { shared_entry::command_index(entry, position) } else { entry }
-    }
-
     fn query_index(&self, state: &Content) -> u64 {
-        state.meta.last_log_id.map_or(0, |id| self.context_index(state, id.index, shared_entry::MAX_COMMANDS - 1))
+        state.meta.last_log_id.map_or(0, |id| context_index(&self.factory, state, id.index, shared_entry::MAX_COMMANDS - 1))
     }
 
     /// The number of commands in the last applied entry, or 1 if it had none.
@@ -527,7 +527,7 @@ impl RaftStateMachine<Types> for Machine {
             let shared = self.shared.clone();
             let applying = self
                 .threads
-                .run_short(shared.replica, move || shared.count_processor_time(|| shared.apply_batch(batch)));
+                .run_short(shared.replica, move || shared.processor_time.count(|| shared.apply_batch(batch)));
             self.shared.report_slow(applying).await??;
             self.make_room().await?;
         }

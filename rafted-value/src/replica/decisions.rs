@@ -156,7 +156,7 @@ impl Decisions {
             let (decider, shared) = (self.decider.clone(), self.shared.clone());
             let (round, rest) = (basis.clone(), commands.clone());
             let call = self.threads.run_short(shared.replica, move || {
-                shared.count_processor_time(|| decider.decide(&round, skip_duplicates(&shared, &round, rest)));
+                shared.processor_time.count(|| decider.decide(&round, skip_duplicates(&shared, &round, rest)));
             });
             let timeout = if slow.is_empty() { COMMAND_TIMEOUT } else { TIMEOUT_AFTER_SLOW_COMMAND };
             let watched = progress.watch(call, timeout);

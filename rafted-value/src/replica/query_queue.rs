@@ -24,7 +24,7 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::task::JoinSet;
 
 use crate::error::QueryError;
-use crate::raft::state_machine::{Answer, Shared};
+use crate::raft::state_machine::{Answer, ProcessorTime, Shared};
 use crate::runtime;
 use crate::runtime::job_queue::MAX_WAIT;
 use crate::runtime::slow_work::MeanTime;
@@ -137,9 +137,9 @@ impl QueryQueue {
         while let Some(first) = self.take_if(|_| true) {
             if first.kind == Kind::Linearizable {
                 let more =
-                    std::iter::from_fn(|| self.take_if(|kind| kind == Kind::Linearizable && Shared::is_counting()));
+                    std::iter::from_fn(|| self.take_if(|kind| kind == Kind::Linearizable && ProcessorTime::is_counting()));
                 let measured = std::iter::once(first).chain(more).take(QUERIES_PER_MEASUREMENT);
-                self.shared.count_processor_time(|| measured.for_each(|queued| self.answer(queued)));
+                self.shared.processor_time.count(|| measured.for_each(|queued| self.answer(queued)));
             } else {
                 self.answer(first);
             }
@@ -170,7 +170,7 @@ impl QueryQueue {
             Answer::MaybeSlow(rest) => rest,
             Answer::WithPermit(permit, rest) if kind == Kind::Linearizable => {
                 let shared = self.shared.clone();
-                return Ok(Answer::WithPermit(permit, Box::new(move || shared.count_processor_time(rest))));
+                return Ok(Answer::WithPermit(permit, Box::new(move || shared.processor_time.count(rest))));
             }
             other => return Ok(other),
         };
@@ -181,7 +181,7 @@ impl QueryQueue {
         let queue = self.clone();
         Ok(Answer::MaybeSlow(Box::new(move || {
             let finish = || queue.unlocked_time.measure(rest);
-            if kind == Kind::Linearizable { queue.shared.count_processor_time(finish) } else { finish() }
+            if kind == Kind::Linearizable { queue.shared.processor_time.count(finish) } else { finish() }
         })))
     }
 

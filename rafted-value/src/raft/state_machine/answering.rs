@@ -11,7 +11,7 @@ use crate::config::MAX_ANSWER_BYTES;
 use crate::error::{NotHappened, QueryError};
 use crate::sessions::command_requests::{ChangeCheck, QueryRequests};
 use crate::sessions::session_table::Sessions;
-use crate::value::erased_value::Started;
+use crate::value::erased_value::{Started, ValueFactory};
 use crate::value::{Context, LogTime, PendingPermit};
 
 /// The encoded answer to a query.
@@ -36,7 +36,7 @@ impl Shared {
         let requests = QueryRequests::new(&state.sessions);
         let clock = || LogTime::from_millis(self.query_time().as_millis().saturating_sub(age));
         let context = self.context(&state).with_host(&requests).with_clock(&clock);
-        let context = self.at_query_time(context);
+        let context = at_query_time(&self.factory, context);
         let (long, is_quick) = match state.value.start_query(&context, query).map_err(|reason| self.failure(reason))? {
             Started::Answered(answer) => return self.check_answer(answer, &requests).map(Answer::Ready),
             Started::Long(long) => (long, false),
@@ -50,12 +50,12 @@ impl Shared {
         let permit = requests.permit.lock().take();
         drop(state);
         if is_excluded {
-            self.stop_counting();
+            self.processor_time.stop_counting();
         }
         let rest = move |shared: &Self| {
             // The rest may run on another thread, which has its own measurement.
             if is_excluded {
-                shared.stop_counting();
+                shared.processor_time.stop_counting();
             }
             let no_sessions = Sessions::default();
             let requests = QueryRequests::new(&no_sessions);
@@ -70,19 +70,12 @@ impl Shared {
         if is_quick {
             return Ok(Answer::MaybeSlow(Box::new(move || rest(&shared))));
         }
-        Ok(Answer::Later(Box::new(move || shared.count_processor_time(|| rest(&shared)))))
+        Ok(Answer::Later(Box::new(move || shared.processor_time.count(|| rest(&shared)))))
     }
 
     /// Returns [`Context::query_time`]. The confirmed time keeps one fast clock from ending a lease early.
     fn query_time(&self) -> LogTime {
         self.next_stamp(Some(self.clock.confirmed_wall()))
-    }
-
-    /// Gives a user's value the query's time as its log time. Otherwise, a lease in an idle group would never expire.
-    /// A container does that for its content.
-    fn at_query_time<'a>(&self, context: Context<'a>) -> Context<'a> {
-        let is_plain = !self.factory.is_built_in() && !self.factory.has_table();
-        if is_plain { context.with_log_time(context.query_time()) } else { context }
     }
 
     /// Refuses an answer if the query has called [`Context::cannot_run`], or if the answer is too large for a network
@@ -114,7 +107,7 @@ impl Shared {
         let (log_time, index) = (state.log_time, self.query_index(&state));
         let (clock, check) = (|| self.query_time(), ChangeCheck::default());
         let context = Context::new(log_time, index, self.factory.environment()).with_host(&check).with_clock(&clock);
-        let context = self.at_query_time(context);
+        let context = at_query_time(&self.factory, context);
         let log_time = context.log_time();
         let (long, is_quick) = match state.value.start_query(&context, query).map_err(QueryError::Failed)? {
             Started::Answered(answer) => return Ok(Answer::Ready(answer)),
@@ -133,4 +126,11 @@ impl Shared {
             None => Answer::Later(rest),
         })
     }
+}
+
+/// Gives a user's value the query's time as its log time. Otherwise, a lease in an idle group would never expire.
+/// A container does that for its content.
+fn at_query_time<'a>(factory: &ValueFactory, context: Context<'a>) -> Context<'a> {
+    let is_plain = !factory.is_built_in() && !factory.has_table();
+    if is_plain { context.with_log_time(context.query_time()) } else { context }
 }

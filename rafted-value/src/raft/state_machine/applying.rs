@@ -222,7 +222,7 @@ impl Shared {
         command: &Command,
     ) -> io::Result<Option<(Bytes, bool)>> {
         let (term, now) = (**at.committed_leader_id(), state.log_time);
-        let index = self.context_index(state, at.index, position);
+        let index = super::context_index(&self.factory, state, at.index, position);
         let hooks = self.hooks.get().filter(|hooks| hooks.leading_term() == term);
         let group_requests = CommandRequests::new(hooks.is_some());
         let context = Context::new(now, index, self.factory.environment()).with_term(term);

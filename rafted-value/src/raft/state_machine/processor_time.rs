@@ -2,10 +2,13 @@
 //! core, adding members or threads does not make the group faster.
 
 use std::cell::Cell;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::Shared;
+use crate::clock::Clock;
+use crate::sync::AtomicU64;
 
 thread_local! {
     /// The thread's CPU time at which its current measurement has ended early.
@@ -17,7 +20,7 @@ thread_local! {
 /// Counts CPU time that another process has used for this thread, as if the thread had used it. This has no effect
 /// unless the thread's own time counts towards a replica's processor time.
 pub fn add_processor_time(time: Duration) {
-    if Shared::is_counting() {
+    if ProcessorTime::is_counting() {
         ADDED.set(ADDED.get().saturating_add(time));
     }
 }
@@ -31,12 +34,42 @@ pub fn count_elapsed_time<T>(work: impl FnOnce() -> T) -> T {
     done
 }
 
-impl Shared {
+/// The CPU time of one replica.
+pub(crate) struct ProcessorTime {
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) nanos: AtomicU64,
+}
+
+impl ProcessorTime {
     /// The CPU time that this replica has spent on applying entries and on answering linearizable queries.
-    pub(crate) fn processor_time(&self) -> Duration {
-        Duration::from_nanos(self.processor_nanos.load(Relaxed))
+    pub(crate) fn total(&self) -> Duration {
+        Duration::from_nanos(self.nanos.load(Relaxed))
     }
 
+    /// Runs `work` on this thread, and adds its CPU time to the total.
+    pub(crate) fn count<T>(&self, work: impl FnOnce() -> T) -> T {
+        STOPPED_AT.set(None);
+        ADDED.set(Duration::ZERO);
+        let before = self.clock.thread_time();
+        let done = work();
+        let took = STOPPED_AT.take().unwrap_or_else(|| self.clock.thread_time()).saturating_sub(before);
+        let took = took.saturating_add(ADDED.take());
+        self.nanos.fetch_add(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX), Relaxed);
+        done
+    }
+
+    /// Leaves the rest of this thread's work out of the current call of [`Self::count`], if any.
+    pub(super) fn stop_counting(&self) {
+        STOPPED_AT.set(STOPPED_AT.get().or_else(|| Some(self.clock.thread_time())));
+    }
+
+    /// Within [`Self::count`]: whether further work would be counted.
+    pub(crate) fn is_counting() -> bool {
+        STOPPED_AT.get().is_none()
+    }
+}
+
+impl Shared {
     /// The time since the results of an entry were last sent. If the task that receives them calls this immediately,
     /// it learns how long it has waited for the processor.
     pub(crate) fn since_last_result(&self) -> Duration {
@@ -44,25 +77,4 @@ impl Shared {
         self.clock.monotonic().saturating_sub(at)
     }
 
-    /// Runs `work` on this thread, and adds its CPU time to the total.
-    pub(crate) fn count_processor_time<T>(&self, work: impl FnOnce() -> T) -> T {
-        STOPPED_AT.set(None);
-        ADDED.set(Duration::ZERO);
-        let before = self.clock.thread_time();
-        let done = work();
-        let took = STOPPED_AT.take().unwrap_or_else(|| self.clock.thread_time()).saturating_sub(before);
-        let took = took.saturating_add(ADDED.take());
-        self.processor_nanos.fetch_add(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX), Relaxed);
-        done
-    }
-
-    /// Leaves the rest of this thread's work out of the current call of [`Shared::count_processor_time`], if any.
-    pub(super) fn stop_counting(&self) {
-        STOPPED_AT.set(STOPPED_AT.get().or_else(|| Some(self.clock.thread_time())));
-    }
-
-    /// Within [`Shared::count_processor_time`]: whether further work would be counted.
-    pub(crate) fn is_counting() -> bool {
-        STOPPED_AT.get().is_none()
-    }
 }

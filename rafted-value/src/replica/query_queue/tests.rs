@@ -135,6 +135,6 @@ async fn an_excluded_query_adds_no_processor_time_and_hides_that_of_no_other() {
                 queue.threads.run(rest).await.unwrap().unwrap();
             }
         }
-        assert_eq!(queue.shared.processor_time(), Duration::from_secs(3));
+        assert_eq!(queue.shared.processor_time.total(), Duration::from_secs(3));
     }
 }
