@@ -195,7 +195,6 @@ impl Endpoint {
     /// of different clusters refuse each other. A cluster also has a *generation*, a number that increases with each
     /// disaster recovery and each restore from a backup. Nodes of the same cluster refuse each other if their
     /// generations differ.
-    #[doc(hidden)]
     pub fn set_cluster(&self, cluster: ClusterId) {
         self.shared().connector.set_cluster(cluster);
         for peer in self.shared().all_peers() {

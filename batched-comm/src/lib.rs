@@ -42,7 +42,6 @@ mod random;
 mod clock;
 pub mod error;
 mod name;
-#[doc(hidden)]
 pub mod text;
 
 pub use rkyv;
@@ -51,12 +50,12 @@ pub use versioned_types::{Wire, messages};
 #[doc(no_inline)]
 pub use bulk::{BulkReceiver, BulkSender};
 pub use config::{Batching, Compression, EndpointConfig, EndpointConfigBuilder};
-pub use endpoint::{Endpoint, MessageStream, Sender};
+pub use endpoint::{Endpoint, MessageStream, PeerWatch, PeersWatch, Sender};
 #[doc(no_inline)]
 pub use error::{BulkError, CallError};
 pub use mailbox::{Incoming, Mailbox, ReplyHandle};
-pub use message::{Body, Message, Request};
-pub use name::{Address, MailboxName, NodeName};
+pub use message::{Body, Message, Request, decode, encode};
+pub use name::{Address, ClusterId, MailboxName, NodeName};
 pub use peer::{DownReason, PeerEvent, PeerState, PeerStatus};
 #[doc(inline)]
 pub use tls::Identity;
@@ -79,20 +78,19 @@ pub mod limits {
     pub use crate::peer::MAX_ADDRESSES;
 }
 
-// For the crates that are built on this one: `rafted-value` and `raft-fleet`.
+// `rafted-value` checks that its newest forms are those of a hello.
 #[doc(hidden)]
-pub use {
-    endpoint::{PeerWatch, PeersWatch},
-    hello::FORMS,
-    message::{decode, encode},
-    name::ClusterId,
-};
+pub use hello::FORMS;
 
-/// The items that `versions!` and `fleet-workers` use.
-#[doc(hidden)]
+/// Describes the types of the encoded values that a message carries, so that its receiver can check them.
+///
+/// Build a format with [`Format::carried`](formats::Format::carried) and [`describe`](formats::describe). Send it with
+/// [`Endpoint::call_carrying`], and check it with [`Incoming::check_carried`].
 pub mod formats {
     pub use versioned_types::describe;
 
     pub use crate::format::Format;
+    // Used by the code that `versions!` generates.
+    #[doc(hidden)]
     pub use crate::message::{NoReplyVersions, ReplyProbe, ReplyVersions, converted};
 }

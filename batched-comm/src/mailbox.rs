@@ -227,7 +227,6 @@ impl Incoming {
     ///
     /// # Errors
     /// If the types differ. The error has the difference, which is also logged.
-    #[doc(hidden)]
     pub fn check_carried(&self, own: &'static Format) -> Result<(), String> {
         let sender = self.label.announced().filter(|sender| !self.label.is(own) && sender.is_carried());
         let Some(sender) = sender else { return Ok(()) };

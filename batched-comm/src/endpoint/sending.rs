@@ -82,7 +82,6 @@ impl Endpoint {
 
     /// Like [`Endpoint::call`], for a request that carries encoded values of the given `format`. The receiver checks
     /// their types with `Incoming::check_carried`. The request's own type is not checked, so it must never change.
-    #[doc(hidden)]
     pub async fn call_carrying<R: Request>(
         &self,
         format: &'static Format,
@@ -96,7 +95,6 @@ impl Endpoint {
     }
 
     /// Like [`Endpoint::try_send`], for a message that carries encoded values. See [`Endpoint::call_carrying`].
-    #[doc(hidden)]
     pub fn try_send_carrying<M: Message>(
         &self,
         format: &'static Format,
