@@ -22,10 +22,8 @@ pub struct Weight {
     /// the time of commands and queries itself.
     pub work: Duration,
     /// The idle leaders of each family are spread evenly. Groups of different types are never one family.
-    #[doc(hidden)]
     pub family: u64,
     /// Whether the replicas and the leader should stay for now, unless a disk is nearly full.
-    #[doc(hidden)]
     pub is_pinned: bool,
 }
 
@@ -36,7 +34,7 @@ pub(crate) struct BalancingState {
     pub(crate) weighers: Vec<Weigher>,
     pub(crate) first_weighed: Option<Instant>,
     report: Option<(Instant, Arc<BalanceReport>)>,
-    /// The leaders that the program has chosen with `Fleet::prefer_leaders`, by group. Any other group should be led by
+    /// The leaders that the program has chosen with `Placement::prefer_leaders`, by group. Any other group should be led by
     /// the first of the nodes that are assigned to hold its replicas.
     pub(crate) preferred_leaders: BTreeMap<String, String>,
 }

@@ -2,9 +2,9 @@
 //!
 //! The methods delegate to the crate's other modules. `lifecycle` starts and stops their background tasks.
 
-mod balancing;
+pub(crate) mod balancing;
 mod leaving;
-mod health;
+pub(crate) mod health;
 mod outages;
 mod import;
 mod membership;
@@ -21,7 +21,7 @@ pub(crate) mod local_replica;
 mod stored_types;
 
 use std::any::TypeId;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -46,6 +46,7 @@ use crate::cluster::{
 use crate::error::{FleetError, GroupError, NodeError, NodeFailure};
 use crate::event::FleetEvent;
 use crate::fleet::group::{Group, LedReplica};
+use crate::fleet::redundancy::unusable_replica;
 use crate::info::{GroupInfo, GroupState, LedGroup, NodeInfo};
 use crate::node_context::{Node, Progress};
 
@@ -110,11 +111,20 @@ pub(crate) struct Types {
     pub(crate) names: HashMap<TypeId, String>,
 }
 
+impl Types {
+    fn name_of<V: Value>(&self) -> Result<&str, GroupError> {
+        let type_name = self.names.get(&TypeId::of::<V>()).map(String::as_str);
+        type_name.ok_or_else(|| GroupError::UnknownType { type_name: std::any::type_name::<V>().to_owned() })
+    }
+}
+
 impl Fleet {
     pub(crate) fn new(node: Arc<Node>, tasks: JoinSet<()>, types: Types) -> Self {
         let (was_complete, tasks) = (AtomicBool::new(false), Mutex::new(tasks));
         let cluster_answered = Mutex::default();
-        Self { inner: Arc::new(FleetInner { node, types, was_complete, cluster_answered, tasks }) }.with_metrics()
+        let fleet = Self { inner: Arc::new(FleetInner { node, types, was_complete, cluster_answered, tasks }) };
+        health::start_metrics(&fleet);
+        fleet
     }
 
     pub(crate) fn node(&self) -> &Arc<Node> {
@@ -141,7 +151,7 @@ impl Fleet {
             }
             let complete = node.view.wait(|cluster| self.is_complete(cluster).then_some(()));
             tokio::select! {
-                () = complete => self.unusable_replica().map_or(Ok(()), |reason| Err(FleetError::Setting(reason))),
+                () = complete => unusable_replica(node).map_or(Ok(()), |reason| Err(FleetError::Setting(reason))),
                 failure = self.failed() => Err(failure.into()),
             }
         }
@@ -152,7 +162,7 @@ impl Fleet {
     /// leave.
     pub fn is_ready(&self) -> bool {
         let node = self.node();
-        node.is_running() && self.is_complete(&node.view.get()) && self.unusable_replica().is_none()
+        node.is_running() && self.is_complete(&node.view.get()) && unusable_replica(node).is_none()
     }
 
     /// Whether all expected nodes are registered now, or were at some earlier time.
@@ -273,7 +283,7 @@ impl Fleet {
     /// The group elects a leader once a majority of its replicas exists. If this returns [`GroupError::NoLeader`] or
     /// [`GroupError::TypeMissing`], the group has been added nonetheless, and keeps waiting for that majority.
     pub async fn add_group<V: Value>(&self, name: &str, replicas: u32) -> Result<(), GroupError> {
-        self.add(name, self.type_name::<V>()?, replicas, None).await
+        self.add(name, self.inner.types.name_of::<V>()?, replicas, None).await
     }
 
     /// Adds a group that starts with this value instead of `V::default()`. See also [`Fleet::import_group`].
@@ -292,7 +302,7 @@ impl Fleet {
     /// the value into the new group. During an upgrade, that node may run an older program that cannot decode the
     /// value (see [`Value::version_in`]). The group then serves no requests until that node is upgraded.
     pub async fn add_group_with_value<V: Value>(&self, name: &str, replicas: u32, value: &V) -> Result<(), GroupError> {
-        let type_name = self.type_name::<V>()?;
+        let type_name = self.inner.types.name_of::<V>()?;
         let invalid = |error: UpgradeError| GroupError::InvalidValue { reason: error.to_string() };
         let value = EncodedValue::in_version(value, V::version_in(self.written_forms())).map_err(invalid)?;
         let (bytes, max_bytes) = (value.bytes(), MAX_INITIAL_VALUE_BYTES);
@@ -300,11 +310,6 @@ impl Fleet {
             return Err(GroupError::ValueTooLarge { bytes, max_bytes });
         }
         self.add(name, type_name, replicas, Some(value)).await
-    }
-
-    fn type_name<V: Value>(&self) -> Result<&str, GroupError> {
-        let type_name = self.inner.types.names.get(&TypeId::of::<V>()).map(String::as_str);
-        type_name.ok_or_else(|| GroupError::UnknownType { type_name: std::any::type_name::<V>().to_owned() })
     }
 
     /// Like [`Fleet::add_group`], but takes the registered name of the value's type.
@@ -342,7 +347,7 @@ impl Fleet {
             return Err(group_refused(name, Refusal::CleanupOngoing { pending }));
         }
         let add = Command::AddGroup { group: name.to_owned(), type_name: type_name.to_owned(), replicas, value };
-        let index = self.group_command(name, add).await?;
+        let index = group_command(node, name, add).await?;
         let settled = node.view.wait(|cluster| settled(cluster, name, index));
         match tokio::time::timeout_at(deadline, settled).await {
             Ok(settled) => settled,
@@ -363,7 +368,7 @@ impl Fleet {
                 return Err(GroupError::NoReplicas);
             }
             let set = Command::SetReplicas { group: name.to_owned(), replicas };
-            self.group_command(name, set).await.map(drop)
+            group_command(self.node(), name, set).await.map(drop)
         }
         .boxed()
     }
@@ -371,15 +376,7 @@ impl Fleet {
     /// Removes a group and its data. The name is free again when every node has deleted its replica.
     pub fn remove_group<'a>(&'a self, name: &'a str) -> impl Future<Output = Result<(), GroupError>> + Send {
         let remove = Command::RemoveGroup { group: name.to_owned() };
-        async move { self.group_command(name, remove).await.map(drop) }.boxed()
-    }
-
-    /// Sends the cluster group a command that changes the group `name`. Returns the log index of the change.
-    async fn group_command(&self, name: &str, command: Command) -> Result<u64, GroupError> {
-        match self.node().access.cluster_command(command, ADMIN_TIMEOUT).await? {
-            Reply::Done { index } => Ok(index),
-            Reply::Refused(refusal) => Err(group_refused(name, refusal)),
-        }
+        async move { group_command(self.node(), name, remove).await.map(drop) }.boxed()
     }
 
     /// Returns a handle to the group with this name. This does not check whether the group exists; the first request
@@ -399,36 +396,9 @@ impl Fleet {
             let type_name = group.type_name.as_str();
             let all_have_type = *known.entry(type_name).or_insert_with(|| cluster.all_have_type(type_name));
             let unable = if all_have_type { Vec::new() } else { owned(&cluster.assigned_without_type(name, group)) };
-            infos.push(self.group_info(name, group, unable));
+            infos.push(group_info(self.node(), name, group, unable));
         }
         infos
-    }
-
-    fn group_info(&self, name: &str, group: &GroupRecord, unable: Vec<String>) -> GroupInfo {
-        let cached = self.node().leaders.get(name).unwrap_or_default();
-        let leader = cached.leader.filter(|leader| !self.node().peers.is_silent(leader));
-        let sleeps = || self.node().replicas.of_group(name).is_some_and(|hosted| hosted.replica.is_asleep());
-        let state = match group.phase {
-            GroupPhase::Founded { .. } if leader.is_none() && self.node().leaderless.is_reported(name) => {
-                GroupState::Leaderless
-            }
-            GroupPhase::Forming { .. } | GroupPhase::Founded { .. } => GroupState::Forming,
-            GroupPhase::Recovering => GroupState::Recovering,
-            GroupPhase::Running if leader.is_none() => GroupState::Leaderless,
-            GroupPhase::Running if sleeps() => GroupState::Hibernating,
-            GroupPhase::Running => GroupState::Running,
-        };
-        GroupInfo {
-            name: name.to_owned(),
-            type_name: group.type_name.clone(),
-            incarnation: group.incarnation,
-            replicas: self.node().view.get().effective_replicas(group.replicas),
-            unable,
-            members: cached.members,
-            leader: leader.and_then(|leader| leader.parse().ok()),
-            term: cached.term,
-            state,
-        }
     }
 
     /// The groups that this node leads.
@@ -460,22 +430,6 @@ impl Fleet {
     pub fn places(&self, group: &str, replicas: u32) -> Vec<String> {
         self.node().places(&self.node().view.get(), group, replicas).into_iter().map(str::to_owned).collect()
     }
-
-    /// Sets preferred leaders: `leaders` maps group names to node names. An entry is ignored unless its node is
-    /// [assigned](Fleet::places) to the group. All other groups prefer their first assigned node.
-    ///
-    /// Each call replaces the previous map, and the map lasts until the process ends. Set the same map on every node,
-    /// or the nodes transfer leadership back and forth.
-    #[doc(hidden)]
-    pub fn prefer_leaders(&self, leaders: BTreeMap<String, String>) {
-        let node = self.node();
-        let changed = node.local.lock().balancing.prefer(leaders);
-        for group in changed {
-            for hosted in node.replicas.all_of_group(&group) {
-                node.replicas.dirty.mark(hosted.id());
-            }
-        }
-    }
 }
 
 /// Methods for nodes.
@@ -502,7 +456,7 @@ impl Fleet {
     /// Begins to drain a node, but does not wait for it to leave. Returns an error if the node is being drained
     /// already.
     pub fn begin_drain<'a>(&'a self, name: &'a str) -> impl Future<Output = Result<(), NodeError>> + Send {
-        async move { self.node_command(name, Command::Drain { node: name.to_owned() }).await }.boxed()
+        async move { node_command(self.node(), name, Command::Drain { node: name.to_owned() }).await }.boxed()
     }
 
     /// Waits until a node that is being drained has left.
@@ -538,7 +492,7 @@ impl Fleet {
 
     /// Cancels the drain of a node, which then gets replicas again. Returns an error if the node is already active.
     pub fn activate<'a>(&'a self, name: &'a str) -> impl Future<Output = Result<(), NodeError>> + Send {
-        async move { self.node_command(name, Command::Activate { node: name.to_owned() }).await }.boxed()
+        async move { node_command(self.node(), name, Command::Activate { node: name.to_owned() }).await }.boxed()
     }
 
     /// Removes a node from the cluster. The cluster then replaces the node's replicas. The node must either be
@@ -557,32 +511,7 @@ impl Fleet {
 
     /// Like [`Fleet::remove_node`], for a node whose data is lost. Groups without a majority then need a recovery.
     pub fn force_remove_node<'a>(&'a self, name: &'a str) -> impl Future<Output = Result<(), NodeError>> + Send {
-        async move { self.node_command(name, Command::RemoveNode { node: name.to_owned() }).await }.boxed()
-    }
-
-    async fn node_command(&self, name: &str, command: Command) -> Result<(), NodeError> {
-        let node = self.node();
-        let refusal = match node.access.cluster_command(command, ADMIN_TIMEOUT).await? {
-            Reply::Done { index } => {
-                // Wait for the change to reach this node's copy of the cluster's state, so that the caller sees it.
-                let _ = tokio::time::timeout(CALL_TIMEOUT, node.view.reach(index)).await;
-                return Ok(());
-            }
-            Reply::Refused(refusal) => refusal,
-        };
-        let name = name.to_owned();
-        Err(match refusal {
-            Refusal::NodeNotFound => NodeError::NotFound { name },
-            Refusal::NodeInUse => NodeError::InUse { name },
-            Refusal::AlreadyDraining => NodeError::AlreadyDraining { name },
-            Refusal::AlreadyActive => NodeError::AlreadyActive { name },
-            Refusal::NodeDead => NodeError::Dead { name },
-            Refusal::LastNode => NodeError::LastNode { name },
-            Refusal::StillDraining { replicas } => {
-                NodeError::StillDraining { name, replicas: replicas.unwrap_or(0), waited: Duration::ZERO }
-            }
-            other => NodeError::Failed(other.to_string()),
-        })
+        async move { node_command(self.node(), name, Command::RemoveNode { node: name.to_owned() }).await }.boxed()
     }
 }
 
@@ -590,6 +519,63 @@ impl fmt::Debug for Fleet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Fleet").field("name", &self.name()).field("address", &self.address()).finish_non_exhaustive()
     }
+}
+
+/// Sends the cluster group a command that changes the group `name`. Returns the log index of the change.
+async fn group_command(node: &Node, name: &str, command: Command) -> Result<u64, GroupError> {
+    match node.access.cluster_command(command, ADMIN_TIMEOUT).await? {
+        Reply::Done { index } => Ok(index),
+        Reply::Refused(refusal) => Err(group_refused(name, refusal)),
+    }
+}
+
+fn group_info(node: &Node, name: &str, group: &GroupRecord, unable: Vec<String>) -> GroupInfo {
+    let cached = node.leaders.get(name).unwrap_or_default();
+    let leader = cached.leader.filter(|leader| !node.peers.is_silent(leader));
+    let sleeps = || node.replicas.of_group(name).is_some_and(|hosted| hosted.replica.is_asleep());
+    let state = match group.phase {
+        GroupPhase::Founded { .. } if leader.is_none() && node.leaderless.is_reported(name) => GroupState::Leaderless,
+        GroupPhase::Forming { .. } | GroupPhase::Founded { .. } => GroupState::Forming,
+        GroupPhase::Recovering => GroupState::Recovering,
+        GroupPhase::Running if leader.is_none() => GroupState::Leaderless,
+        GroupPhase::Running if sleeps() => GroupState::Hibernating,
+        GroupPhase::Running => GroupState::Running,
+    };
+    GroupInfo {
+        name: name.to_owned(),
+        type_name: group.type_name.clone(),
+        incarnation: group.incarnation,
+        replicas: node.view.get().effective_replicas(group.replicas),
+        unable,
+        members: cached.members,
+        leader: leader.and_then(|leader| leader.parse().ok()),
+        term: cached.term,
+        state,
+    }
+}
+
+async fn node_command(node: &Node, name: &str, command: Command) -> Result<(), NodeError> {
+    let refusal = match node.access.cluster_command(command, ADMIN_TIMEOUT).await? {
+        Reply::Done { index } => {
+            // Wait for the change to reach this node's copy of the cluster's state, so that the caller sees it.
+            let _ = tokio::time::timeout(CALL_TIMEOUT, node.view.reach(index)).await;
+            return Ok(());
+        }
+        Reply::Refused(refusal) => refusal,
+    };
+    let name = name.to_owned();
+    Err(match refusal {
+        Refusal::NodeNotFound => NodeError::NotFound { name },
+        Refusal::NodeInUse => NodeError::InUse { name },
+        Refusal::AlreadyDraining => NodeError::AlreadyDraining { name },
+        Refusal::AlreadyActive => NodeError::AlreadyActive { name },
+        Refusal::NodeDead => NodeError::Dead { name },
+        Refusal::LastNode => NodeError::LastNode { name },
+        Refusal::StillDraining { replicas } => {
+            NodeError::StillDraining { name, replicas: replicas.unwrap_or(0), waited: Duration::ZERO }
+        }
+        other => NodeError::Failed(other.to_string()),
+    })
 }
 
 /// Returns the result of adding a group, or `None` if the caller should keep waiting for the group's first leader.

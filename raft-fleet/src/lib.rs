@@ -46,13 +46,13 @@ pub use crate::error::{
     AttributeError, ClientError, FleetError, GroupError, ImportError, NodeError, NodeFailure, UpgradeRefused,
 };
 pub use crate::event::FleetEvent;
+pub use crate::fleet::balancing::Placement;
 pub use crate::fleet::builder::FleetBuilder;
 pub use crate::fleet::client::{Client, ClientBuilder};
-pub use crate::fleet::group::{Group, GroupCommand, GroupQuery};
+pub use crate::fleet::group::{Group, GroupCommand, GroupQuery, LedReplica};
+pub use crate::fleet::local_replica::LocalReplica;
+pub use crate::fleet::purging::PurgeReport;
 pub use crate::fleet::{Fleet, WeakFleet};
-
-/// Public because raft-kv and dist-agent start their tasks with it.
-#[doc(hidden)]
 pub use crate::supervise::supervise;
 
 pub use {batched_comm, rafted_value};
@@ -78,6 +78,12 @@ pub mod disaster_recovery {
     };
 }
 
+/// Reports what one node knows of the cluster's nodes, groups and problems. See [`Fleet::monitor`].
+pub mod monitoring {
+    pub use crate::fleet::health::Monitor;
+    pub use crate::messages::balancing::{BalanceReport, NodeUsage, ReplicaMove};
+}
+
 /// The limits on sizes, counts and times that your program may run into.
 pub mod limits {
     #[doc(inline)]
@@ -92,11 +98,7 @@ pub mod limits {
 #[doc(hidden)]
 pub use crate::{
     advice::Advice,
-    fleet::group::LedReplica,
-    fleet::local_replica::LocalReplica,
-    fleet::purging::PurgeReport,
     forms::CLUSTER as CLUSTER_VERSIONS,
-    messages::balancing::{BalanceReport, NodeUsage, ReplicaMove},
     replicas::stored_type_name,
     upgrade::{awaits_first_release, held_note, is_upgrading, released_forms},
 };

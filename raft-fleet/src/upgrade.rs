@@ -237,14 +237,12 @@ pub fn held_note(nodes: &[NodeInfo]) -> Option<String> {
 }
 
 /// Returns the version of the data formats that the cluster writes, according to the attributes of `nodes`.
-#[doc(hidden)]
 pub fn released_forms(nodes: &[NodeInfo]) -> u32 {
     let states = nodes.iter().filter_map(|node| node.attributes.get(ATTRIBUTE));
     states.map(|text| UpgradeState::read(text).agreed.released).fold(Forms::OLDEST, u32::max)
 }
 
 /// Whether `nodes` have run an older program, and still write its data formats.
-#[doc(hidden)]
 pub fn is_upgrading(nodes: &[NodeInfo]) -> bool {
     let states = nodes.iter().filter_map(|node| node.attributes.get(ATTRIBUTE));
     let agreed = states.map(|text| UpgradeState::read(text).agreed).reduce(Agreed::with);
@@ -253,7 +251,6 @@ pub fn is_upgrading(nodes: &[NodeInfo]) -> bool {
 
 /// Whether `nodes` form a new cluster that has yet to release its data formats. Such a cluster releases them without a
 /// countdown, as soon as all its initial nodes have joined.
-#[doc(hidden)]
 pub fn awaits_first_release(nodes: &[NodeInfo]) -> bool {
     let state =
         |node: &NodeInfo| node.attributes.get(ATTRIBUTE).map(|text| UpgradeState::read(text)).unwrap_or_default();

@@ -185,7 +185,7 @@ impl Kv {
     /// Updates the gauges of the node and its shards now.
     #[doc(hidden)]
     pub fn record_metrics(&self) {
-        self.fleet.record_metrics();
+        self.fleet.monitor().record_metrics();
         record_shards(&self.dispatcher);
     }
 

@@ -132,7 +132,7 @@ pub(crate) fn of_cluster(serving: &Serving, is_current: bool) -> Vec<Problem> {
     let fleet = serving.fleet();
     let nodes = fleet.watch_nodes().borrow().clone();
     let groups = fleet.groups();
-    let mut problems = Vec::from_iter(fleet.cluster_problems(is_current).into_iter().map(with_command));
+    let mut problems = Vec::from_iter(fleet.monitor().cluster_problems(is_current).into_iter().map(with_command));
     problems.extend(old_programs(&nodes.nodes, &groups, |module| {
         LocalAgents::new(&serving.agents).version_for_all(module) > 0
     }));
@@ -176,7 +176,8 @@ pub(crate) fn of_this_node(serving: &Serving, measurements: &Measurements, strea
 /// The problems of this node's replicas. They are known even before the node serves requests.
 pub(crate) fn of_replicas(fleet: &Fleet) -> Vec<Problem> {
     // The node has better advice on damage, because it knows its own commands.
-    let others = fleet.replica_health().problems.into_iter().filter(|problem| problem.code != "replica_damaged");
+    let others =
+        fleet.monitor().replica_health().problems.into_iter().filter(|problem| problem.code != "replica_damaged");
     let damaged = fleet.damaged_replicas().into_iter().map(|replica| damage::of_replica(fleet, &replica));
     let files = damaged.chain(damage::of_verification(fleet)).chain(full_disks::unfit_snapshots(fleet));
     files.chain(others.map(with_command)).collect()
@@ -217,7 +218,7 @@ fn stale_file(node: &str, what: &str) -> Problem {
 }
 
 fn overdue_purge(fleet: &Fleet) -> Option<Problem> {
-    let (node, (since, failure)) = (fleet.name().as_str(), fleet.overdue_purge()?);
+    let (node, (since, failure)) = (fleet.name().as_str(), fleet.monitor().overdue_purge()?);
     let progress = failure.map_or("is running".to_owned(), |reason| format!("is stuck: {reason}"));
     let message = format!(
         "the files of {node} may contain data that was deleted more than --erase-within ago. Its purge {progress}"
@@ -226,7 +227,7 @@ fn overdue_purge(fleet: &Fleet) -> Option<Problem> {
 }
 
 fn stuck_purge(fleet: &Fleet) -> Option<Problem> {
-    let (node, (since, reason)) = (fleet.name().as_str(), fleet.stuck_purge()?);
+    let (node, (since, reason)) = (fleet.name().as_str(), fleet.monitor().stuck_purge()?);
     let message = format!("the purge of {node} is stuck, so deleted data stays in its files: {reason}");
     Some(Problem::new(Severity::Warning, "purge_stuck", node, message).since(since.into()))
 }

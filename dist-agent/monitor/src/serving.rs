@@ -57,14 +57,14 @@ impl Serving {
     /// Whether the cluster's records of its nodes can be shown. `is_current` says whether this node has just caught up.
     /// During a mere election, the records stay, because a script may remove a node as soon as it is `unreachable`.
     fn trusts_records(&self, is_current: bool) -> bool {
-        is_current || !self.fleet().lacks_majority()
+        is_current || !self.fleet().monitor().lacks_majority()
     }
 
     /// Without a majority, the rows have this node's own observations, and omit the figures that the leader measures.
     pub fn nodes(&self, is_current: bool) -> Vec<NodeRow> {
         let is_current = self.trusts_records(is_current);
-        let groups = self.fleet().observed_groups(is_current);
-        let balance = if is_current { self.fleet().balance_report() } else { Default::default() };
+        let groups = self.fleet().monitor().observed_groups(is_current);
+        let balance = if is_current { self.fleet().monitor().balance_report() } else { Default::default() };
         let count = |is_there: &dyn Fn(&GroupInfo) -> bool| groups.iter().filter(|group| is_there(group)).count();
         let row = |node: NodeInfo| {
             let started: Option<u64> = node.attributes.get(STARTED_ATTRIBUTE).and_then(|millis| millis.parse().ok());
@@ -100,7 +100,7 @@ impl Serving {
                 address: node.address,
             }
         };
-        self.fleet().observed_nodes(is_current).into_iter().map(|node| row(node.info)).collect()
+        self.fleet().monitor().observed_nodes(is_current).into_iter().map(|node| row(node.info)).collect()
     }
 
     /// Returns the groups with their assigned nodes. Computing the assigned nodes is slow, so use `Fleet::groups` if
@@ -115,7 +115,7 @@ impl Serving {
             term: group.term,
             state: group.state.label().into(),
         };
-        self.fleet().observed_groups(self.trusts_records(is_current)).into_iter().map(row).collect()
+        self.fleet().monitor().observed_groups(self.trusts_records(is_current)).into_iter().map(row).collect()
     }
 
     /// Lists, in hash order, the shards that own a hash greater than `after`.

@@ -108,7 +108,7 @@ pub async fn lead(nodes: &[Node], at: usize) {
     let shards = || leader.groups().into_iter().filter(|group| is_shard(&group.type_name)).map(|group| group.name);
     eventually("the node leads all shards", shards().count(), async || {
         let wanted: BTreeMap<_, _> = shards().map(|shard| (shard, leader.name().to_string())).collect();
-        nodes.iter().for_each(|node| node.kv.fleet().prefer_leaders(wanted.clone()));
+        nodes.iter().for_each(|node| node.kv.fleet().placement().prefer_leaders(wanted.clone()));
         leader.led_groups().iter().filter(|group| is_shard(&group.type_name)).count()
     })
     .await;

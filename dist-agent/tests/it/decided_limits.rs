@@ -222,7 +222,11 @@ async fn a_node_with_an_older_module_keeps_up_and_hands_its_shard_over() {
     assert_eq!(nodes[older].kv.fleet().stopped_replicas(), []);
     // Check that the node with the older module has kept up. After another node crashes, it is needed for a majority.
     let gone = (older + 2) % 3;
-    nodes[newer].kv.fleet().prefer_leaders([(shard.name.clone(), nodes[newer].kv.fleet().name().to_string())].into());
+    nodes[newer]
+        .kv
+        .fleet()
+        .placement()
+        .prefer_leaders([(shard.name.clone(), nodes[newer].kv.fleet().name().to_string())].into());
     let crashed = nodes.remove(gone);
     crashed.crash().await;
     let newer = nodes.iter().position(|node| node.kv.fleet().name().to_string() != place).unwrap();

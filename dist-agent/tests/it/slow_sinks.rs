@@ -169,7 +169,7 @@ async fn a_slow_call_is_repeated_only_after_its_node_has_died() {
     let second = (first + 1) % 3;
     let preferred = BTreeMap::from([(group, format!("n{}", second + 1))]);
     eventually("the leadership moves", Some(second), async || {
-        nodes.iter().for_each(|node| node.kv.fleet().prefer_leaders(preferred.clone()));
+        nodes.iter().for_each(|node| node.kv.fleet().placement().prefer_leaders(preferred.clone()));
         leader(&nodes[second]).1
     })
     .await;

@@ -1,5 +1,6 @@
 //! Lets a program have its groups balanced, and lets an operator watch and pause that.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
@@ -13,9 +14,20 @@ use crate::cluster::assignments::Assign;
 use crate::config::USUAL_REPLICAS;
 use crate::error::NodeError;
 use crate::info::LedGroup;
-use crate::messages::balancing::BalanceReport;
+use crate::node_context::Node;
+
+/// Shows and influences where the replicas and the leaders of groups are. See [`Fleet::placement`].
+#[derive(Clone, Copy)]
+pub struct Placement<'a> {
+    node: &'a Node,
+}
 
 impl Fleet {
+    /// Returns the handle for the placement of groups, for programs that manage many groups themselves.
+    pub fn placement(&self) -> Placement<'_> {
+        Placement { node: self.node() }
+    }
+
     /// Has the cluster spread the replicas of groups by their size, and their leaders by their load. Call this on every
     /// node. Every few seconds, `weigh` gets each group that this node leads.
     ///
@@ -36,32 +48,25 @@ impl Fleet {
     pub fn pause_balancing(&self, is_paused: bool) -> impl Future<Output = Result<(), NodeError>> + Send {
         async move { Ok(assign(self.node(), Assign::Paused(is_paused), ADMIN_TIMEOUT).await?) }.boxed()
     }
+}
 
+impl<'a> Placement<'a> {
     /// Whether balancing is [paused](Fleet::pause_balancing).
-    #[doc(hidden)]
-    pub fn is_balancing_paused(&self) -> bool {
-        self.node().view.get().assignments.is_paused
+    pub fn is_balancing_paused(self) -> bool {
+        self.node.view.get().assignments.is_paused
     }
 
     /// Whether one of a balanced group's nodes has a nearly full disk.
-    #[doc(hidden)]
-    pub fn lacks_room(&self, group: &str) -> bool {
-        let assignments = &self.node().view.get().assignments;
+    pub fn lacks_room(self, group: &str) -> bool {
+        let assignments = &self.node.view.get().assignments;
         assignments.of(group).is_some_and(|nodes| nodes.iter().any(|node| assignments.full.contains(node)))
-    }
-
-    /// The planner's last report, which is up to ten seconds old. It is empty while nothing is balanced.
-    #[doc(hidden)]
-    pub fn balance_report(&self) -> Arc<BalanceReport> {
-        self.node().local.lock().balancing.report()
     }
 
     /// If this node leads a group that every request needs, gives it as many replicas as the cluster group has. A group
     /// that is not meant to survive a failure keeps its number. Call this from time to time.
-    #[doc(hidden)]
-    pub fn widen<'a>(&'a self, group: &'a str) -> impl Future<Output = ()> + Send {
+    pub fn widen(self, group: &'a str) -> impl Future<Output = ()> + Send + 'a {
         async move {
-            let (node, view) = (self.node(), self.node().view.get());
+            let (node, view) = (self.node, self.node.view.get());
             let replicas = view.voters(node.config.cluster_voters()).len() as u32;
             let is_narrow = view.group(group).is_some_and(|record| {
                 record.replicas >= USUAL_REPLICAS && view.effective_replicas(record.replicas) < replicas
@@ -75,5 +80,29 @@ impl Fleet {
             }
         }
         .boxed()
+    }
+
+    /// Sets preferred leaders: `leaders` maps group names to node names. An entry is ignored unless its node is
+    /// [assigned](Fleet::places) to the group. All other groups prefer their first assigned node.
+    ///
+    /// Each call replaces the previous map, and the map lasts until the process ends. Set the same map on every node,
+    /// or the nodes transfer leadership back and forth.
+    pub fn prefer_leaders(self, leaders: BTreeMap<String, String>) {
+        let node = self.node;
+        let changed = node.local.lock().balancing.prefer(leaders);
+        for group in changed {
+            for hosted in node.replicas.all_of_group(&group) {
+                node.replicas.dirty.mark(hosted.id());
+            }
+        }
+    }
+
+    /// Lists each group with the nodes to which it is assigned, and again with its members if they are known. The two
+    /// differ while replicas move.
+    pub fn replica_sets(self) -> Vec<(String, Vec<String>)> {
+        let assigned = self.node.view.assigned_nodes();
+        let members = |(name, _): &(String, _)| Some((name.clone(), self.node.leaders.get(name)?.members));
+        let members = assigned.iter().filter_map(members).filter(|(_, members)| !members.is_empty()).collect();
+        [assigned, members].concat()
     }
 }

@@ -105,7 +105,6 @@ impl Client {
     }
 
     /// Lists each group with the nodes to which it is assigned.
-    #[doc(hidden)]
     pub fn replica_sets(&self) -> Vec<(String, Vec<String>)> {
         self.access.view.assigned_nodes()
     }

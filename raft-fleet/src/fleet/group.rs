@@ -215,7 +215,6 @@ impl<V: Value> LedReplica<V> {
     }
 
     /// Answers a query from the local replica's value, which may lag behind the committed log.
-    #[doc(hidden)]
     pub async fn query_local(&self, query: V::Query) -> Result<V::Answer, QueryError> {
         send_query::<V, _>(&query, |query| self.hosted.replica.read_any(query)).await
     }

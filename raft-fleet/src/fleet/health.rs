@@ -3,6 +3,7 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -12,6 +13,8 @@ use super::Fleet;
 use super::outages::{Majority, Members, Outages, majority};
 use crate::cluster::CLUSTER_GROUP;
 use crate::info::{DamagedReplica, DiskFault, DrainProgress, GroupInfo, GroupState, ListedNode, NodeState};
+use crate::messages::balancing::BalanceReport;
+use crate::purge;
 use crate::supervise::supervise;
 
 /// How long [`Fleet::health`] waits for the cluster group.
@@ -22,11 +25,22 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_NAMED: usize = 5;
 const METRICS_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The parts of [`Fleet::health`], for a program that shows the state of the cluster. No method asks another node.
+#[derive(Debug, Clone, Copy)]
+pub struct Monitor<'a> {
+    fleet: &'a Fleet,
+}
+
 impl Fleet {
+    /// Returns the handle that reports what this node knows of the nodes, the groups and their problems.
+    pub fn monitor(&self) -> Monitor<'_> {
+        Monitor { fleet: self }
+    }
+
     /// Returns the problems of the cluster, and those of this node's replicas. Only a group's leader knows whether its
     /// replicas differ, so call this on every node. If the node is cut off, the call takes 2 s.
     pub fn health(&self) -> impl Future<Output = Health> + Send {
-        async move { self.known_health(self.catch_up(CATCH_UP_TIMEOUT).await) }.boxed()
+        async move { self.monitor().known_health(self.catch_up(CATCH_UP_TIMEOUT).await) }.boxed()
     }
 
     /// Replaces this node's replica of `group` with a copy of the one on the node `from`. Call it if [`Fleet::health`]
@@ -41,22 +55,14 @@ impl Fleet {
         };
         hosted.replica.replace_from(from).await
     }
+}
 
-    fn known_health(&self, is_current: bool) -> Health {
-        let mut health = self.replica_health();
-        health.problems.sort_by(|one, other| (one.code, &one.subject).cmp(&(other.code, &other.subject)));
-        // Silent nodes cause other problems, so they come first. The sort is stable.
-        health.problems.splice(..0, self.cluster_problems(is_current));
-        health.problems.sort_by_key(|problem| !problem.is_critical);
-        health
-    }
-
+impl Monitor<'_> {
     /// Returns the nodes. Only a majority can record that a node is unreachable or back. So unless `is_current`, the
     /// states come from this node's own connections.
-    #[doc(hidden)]
-    pub fn observed_nodes(&self, is_current: bool) -> Vec<ListedNode> {
-        let mut nodes = self.watch_nodes().borrow().nodes.clone();
-        let (peers, now) = (&self.node().peers, self.store().clock().wall().as_millis());
+    pub fn observed_nodes(self, is_current: bool) -> Vec<ListedNode> {
+        let mut nodes = self.fleet.watch_nodes().borrow().nodes.clone();
+        let (peers, now) = (&self.fleet.node().peers, self.fleet.store().clock().wall().as_millis());
         for ListedNode { info, unreachable_since, .. } in nodes.iter_mut().filter(|_| !is_current) {
             if let Some(silent_for) = peers.silent_for(&info.name) {
                 let began = LogTime::from_millis(now.saturating_sub(silent_for.as_millis() as u64));
@@ -64,7 +70,7 @@ impl Fleet {
                 if info.state == NodeState::Active {
                     (info.state, info.since) = (NodeState::Unreachable, since);
                 }
-            } else if self.node().is_here(&info.name) || peers.was_connected(&info.name) {
+            } else if self.fleet.node().is_here(&info.name) || peers.was_connected(&info.name) {
                 *unreachable_since = None;
                 if info.state != NodeState::Draining {
                     info.state = NodeState::Active;
@@ -75,10 +81,9 @@ impl Fleet {
     }
 
     /// Returns the groups. A group whose majority is silent counts as leaderless, even if its idle leader has not
-    /// noticed that yet. `is_current` is as in [`Fleet::observed_nodes`].
-    #[doc(hidden)]
-    pub fn observed_groups(&self, is_current: bool) -> Vec<GroupInfo> {
-        let (nodes, mut groups) = (self.observed_nodes(is_current), self.groups());
+    /// noticed that yet. `is_current` is as in [`Monitor::observed_nodes`].
+    pub fn observed_groups(self, is_current: bool) -> Vec<GroupInfo> {
+        let (nodes, mut groups) = (self.observed_nodes(is_current), self.fleet.groups());
         for group in &mut groups {
             if group.leader.is_some() && majority(&group.members, &nodes) == Majority::Silent {
                 (group.leader, group.state) = (None, GroupState::Leaderless);
@@ -88,24 +93,15 @@ impl Fleet {
     }
 
     /// Whether so many voters of the cluster group are silent that this node reaches no majority.
-    #[doc(hidden)]
-    pub fn lacks_majority(&self) -> bool {
+    pub fn lacks_majority(self) -> bool {
         majority(&self.cluster_voters(), &self.observed_nodes(false)) == Majority::Silent
-    }
-
-    /// Returns the voters of the cluster group. Until its leader has reported them, returns the intended ones.
-    fn cluster_voters(&self) -> Vec<String> {
-        let node = self.node();
-        let reported = node.leaders.get(CLUSTER_GROUP).map(|cached| cached.members).filter(|names| !names.is_empty());
-        let view = node.view.get();
-        reported.unwrap_or_else(|| view.voters(node.config.cluster_voters()).into_iter().map(str::to_owned).collect())
     }
 
     /// Returns the problems of the cluster. `is_current` says whether the node has just caught up with the cluster
     /// group.
-    #[doc(hidden)]
-    pub fn cluster_problems(&self, is_current: bool) -> Vec<Problem> {
-        let (nodes, groups, leaderless) = (self.observed_nodes(is_current), self.groups(), self.known_leaderless());
+    pub fn cluster_problems(self, is_current: bool) -> Vec<Problem> {
+        let (nodes, groups, leaderless) =
+            (self.observed_nodes(is_current), self.fleet.groups(), self.fleet.known_leaderless());
         let all = Vec::from_iter(nodes.iter().map(|node| node.info.name.clone()));
         let members = groups.iter().filter_map(|group| {
             let leaderless_since = leaderless.get(&group.name).copied();
@@ -113,32 +109,31 @@ impl Fleet {
             let voters = if group.members.is_empty() { leaderless_since.and(Some(&all))? } else { &group.members };
             Some(Members { group: &group.name, voters, leaderless_since })
         });
-        let (voters, now) = (self.cluster_voters(), self.store().clock().wall());
+        let (voters, now) = (self.cluster_voters(), self.fleet.store().clock().wall());
         let outages = Outages {
-            here: self.name().as_str(),
+            here: self.fleet.name().as_str(),
             nodes: &nodes,
             groups: members.collect(),
             cut_off_from: (!is_current).then_some(&voters[..]),
             now,
-            lost_after: self.config().purge_after(),
+            lost_after: self.fleet.config().purge_after(),
         };
         let mut problems = outages.problems();
         let draining = nodes.iter().map(|node| &node.info).filter(|node| node.state == NodeState::Draining);
         problems.extend(draining.filter_map(|node| stalled_drain(&node.name, node.drain?, now)));
-        problems.extend(self.disk_faults().iter().map(DiskFault::problem));
+        problems.extend(self.fleet.disk_faults().iter().map(DiskFault::problem));
         let imbalance = self.balance_report().imbalance.clone().filter(|_| is_current);
         problems.extend(imbalance.map(|(node, message)| Problem::warning("unbalanced", &node, message)));
         problems
     }
 
     /// Returns the health of this node's replicas. It is known even before the node is ready.
-    #[doc(hidden)]
-    pub fn replica_health(&self) -> Health {
-        let (node, mut health) = (self.name().as_str(), Health::default());
-        let (mut stopped, damaged) = (self.stopped_replicas(), self.damaged_replicas());
+    pub fn replica_health(self) -> Health {
+        let (node, mut health) = (self.fleet.name().as_str(), Health::default());
+        let (mut stopped, damaged) = (self.fleet.stopped_replicas(), self.fleet.damaged_replicas());
         stopped.retain(|stopped| !damaged.iter().any(|other| other.group == stopped.group && !other.is_deleted));
         health.problems.extend(damaged.iter().map(|replica| damaged_replica(node, replica)));
-        health.problems.extend(self.file_verification().and_then(|found| found.log_damage).map(|reason| {
+        health.problems.extend(self.fleet.file_verification().and_then(|found| found.log_damage).map(|reason| {
             let message = format!(
                 "{node} has found damage in its log: {reason}. The node may stop at any time, and cannot start again. \
                  Take a backup before you stop it. Then replace its disk, or, if it is the only node, restore the \
@@ -156,25 +151,12 @@ impl Fleet {
             );
             health.problems.push(Problem::warning("replicas_stopped", node, message));
         }
-        self.node().replicas.all().iter().for_each(|hosted| hosted.replica.add_findings(&mut health));
+        self.fleet.node().replicas.all().iter().for_each(|hosted| hosted.replica.add_findings(&mut health));
         health
     }
 
-    /// Starts the task that keeps the metrics up to date.
-    pub(super) fn with_metrics(self) -> Self {
-        let run = |fleet: super::WeakFleet| async move {
-            loop {
-                fleet.upgrade().inspect(Self::record_metrics);
-                tokio::time::sleep(METRICS_INTERVAL).await;
-            }
-        };
-        supervise(&mut self.inner.tasks.lock(), self.name().as_str(), "metrics", &self.downgrade(), run);
-        self
-    }
-
     /// Updates the gauges now. Each state has a series, because alerts need series that always exist.
-    #[doc(hidden)]
-    pub fn record_metrics(&self) {
+    pub fn record_metrics(self) {
         let record = |name: &'static str, label: &'static str, states: &[&'static str], found: Vec<&str>| {
             for &state in states {
                 metrics::gauge!(name, label => state).set(found.iter().filter(|found| **found == state).count() as f64);
@@ -189,11 +171,57 @@ impl Fleet {
         let problems = self.known_health(is_current).problems.iter().map(severity).collect();
         record("raft_fleet_problems", "severity", &["critical", "warning"], problems);
     }
+
+    /// The planner's last report, which is up to ten seconds old. It is empty while nothing is balanced.
+    pub fn balance_report(self) -> Arc<BalanceReport> {
+        self.fleet.node().local.lock().balancing.report()
+    }
+
+    /// If this node's purge is stuck, returns since when, and why.
+    pub fn stuck_purge(self) -> Option<(LogTime, String)> {
+        self.fleet.node().purges.state.lock().stuck.clone()
+    }
+
+    /// If this node's files may contain data that was deleted more than `erase_within` ago, returns since when that is
+    /// the case. Also returns why the purge is stuck, if it is.
+    pub fn overdue_purge(self) -> Option<(LogTime, Option<String>)> {
+        let (node, period) = (self.fleet.node(), self.fleet.config().erase_within());
+        let state = node.purges.state.lock();
+        let purged_at = state.purged_at.filter(|time| purge::age(node, *time) > period)?;
+        Some((purged_at.saturating_add(period).min(node.store.clock().wall()), state.failure.clone()))
+    }
+
+    fn known_health(self, is_current: bool) -> Health {
+        let mut health = self.replica_health();
+        health.problems.sort_by(|one, other| (one.code, &one.subject).cmp(&(other.code, &other.subject)));
+        // Silent nodes cause other problems, so they come first. The sort is stable.
+        health.problems.splice(..0, self.cluster_problems(is_current));
+        health.problems.sort_by_key(|problem| !problem.is_critical);
+        health
+    }
+
+    /// Returns the voters of the cluster group. Until its leader has reported them, returns the intended ones.
+    fn cluster_voters(self) -> Vec<String> {
+        let node = self.fleet.node();
+        let reported = node.leaders.get(CLUSTER_GROUP).map(|cached| cached.members).filter(|names| !names.is_empty());
+        let view = node.view.get();
+        reported.unwrap_or_else(|| view.voters(node.config.cluster_voters()).into_iter().map(str::to_owned).collect())
+    }
+}
+
+/// Starts the task that keeps the metrics up to date.
+pub(super) fn start_metrics(fleet: &Fleet) {
+    let run = |fleet: super::WeakFleet| async move {
+        loop {
+            fleet.upgrade().inspect(|fleet| fleet.monitor().record_metrics());
+            tokio::time::sleep(METRICS_INTERVAL).await;
+        }
+    };
+    supervise(&mut fleet.inner.tasks.lock(), fleet.name().as_str(), "metrics", &fleet.downgrade(), run);
 }
 
 impl NodeState {
     /// The state's name in metrics.
-    #[doc(hidden)]
     pub fn label(self) -> &'static str {
         match self {
             Self::Active => "active",
@@ -206,7 +234,6 @@ impl NodeState {
 
 impl GroupState {
     /// The state's name in metrics.
-    #[doc(hidden)]
     pub fn label(self) -> &'static str {
         match self {
             Self::Running => "active",
@@ -218,7 +245,6 @@ impl GroupState {
 
 impl DiskFault {
     /// Describes the fault for an operator.
-    #[doc(hidden)]
     pub fn problem(&self) -> Problem {
         let node = &self.node;
         let (code, message) = match &self.failure {

@@ -11,11 +11,12 @@ use rafted_value::error::UnknownOutcome;
 use tokio::io::AsyncRead;
 use tokio::time::Instant;
 
-use super::{ADMIN_TIMEOUT, Fleet, check_name, settled};
+use super::{ADMIN_TIMEOUT, Fleet, check_name, group_command, settled};
 use crate::cluster::imports::ImportSource;
 use crate::cluster::{Cluster, Command, GroupRecord};
 use crate::error::{GroupError, ImportError};
 use crate::import_state::Offer;
+use crate::node_context::Node;
 
 /// The pause before an import tries again to add its group.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
@@ -36,7 +37,7 @@ impl Fleet {
         replicas: u32,
         mut input: impl AsyncRead + Unpin + Send,
     ) -> Result<(), ImportError> {
-        self.import(name, self.type_name::<V>()?, replicas, &mut input).await
+        self.import(name, self.inner.types.name_of::<V>()?, replicas, &mut input).await
     }
 
     fn import<'a>(
@@ -54,7 +55,7 @@ impl Fleet {
             let exported = ExportedValue::read(input, self.inner.types.factories[type_name].clone()).await?;
             let deadline = Instant::now() + ADMIN_TIMEOUT;
             loop {
-                match self.try_import(name, type_name, replicas, exported.clone()).await {
+                match try_import(self.node(), name, type_name, replicas, exported.clone()).await {
                     Err(ImportError::Group(GroupError::CleanupOngoing { .. } | GroupError::TooManyWaiting { .. }))
                         if Instant::now() < deadline =>
                     {
@@ -66,28 +67,27 @@ impl Fleet {
         }
         .boxed()
     }
+}
 
-    async fn try_import(
-        &self,
-        name: &str,
-        type_name: &str,
-        replicas: u32,
-        exported: ExportedValue,
-    ) -> Result<(), ImportError> {
-        let node = self.node();
-        let offer = node.imports.offer(exported);
-        let value = Some(ImportSource { node: node.name.to_string(), id: offer.id }.to_value());
-        let add = Command::AddGroup { group: name.to_owned(), type_name: type_name.to_owned(), replicas, value };
-        let added_at = self.group_command(name, add).await?;
-        loop {
-            tokio::select! {
-                outcome = node.view.wait(|cluster| outcome_of(cluster, name, added_at, &offer)) => return outcome,
-                failure = node.failed() => {
-                    return Err(GroupError::Unknown(UnknownOutcome::Interrupted(failure.to_string())).into());
-                }
-                () = tokio::time::sleep(ADMIN_TIMEOUT) => {
-                    tracing::warn!(group = name, "import waits until a majority of the replicas has stored the value");
-                }
+async fn try_import(
+    node: &Node,
+    name: &str,
+    type_name: &str,
+    replicas: u32,
+    exported: ExportedValue,
+) -> Result<(), ImportError> {
+    let offer = node.imports.offer(exported);
+    let value = Some(ImportSource { node: node.name.to_string(), id: offer.id }.to_value());
+    let add = Command::AddGroup { group: name.to_owned(), type_name: type_name.to_owned(), replicas, value };
+    let added_at = group_command(node, name, add).await?;
+    loop {
+        tokio::select! {
+            outcome = node.view.wait(|cluster| outcome_of(cluster, name, added_at, &offer)) => return outcome,
+            failure = node.failed() => {
+                return Err(GroupError::Unknown(UnknownOutcome::Interrupted(failure.to_string())).into());
+            }
+            () = tokio::time::sleep(ADMIN_TIMEOUT) => {
+                tracing::warn!(group = name, "import waits until a majority of the replicas has stored the value");
             }
         }
     }

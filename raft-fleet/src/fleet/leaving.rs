@@ -51,7 +51,7 @@ impl Fleet {
             if node.is_running() {
                 node.lifecycle.leave_work.run(MAX_WORK_BEFORE_SHUTDOWN).await;
             }
-            self.hand_over().await;
+            self.transfer_leaderships().await;
             if takes_snapshots && node.is_running() {
                 join_all(node.replicas.all().iter().map(|hosted| hosted.replica.snapshot_before_stop())).await;
             }
@@ -66,13 +66,11 @@ impl Fleet {
     }
 
     /// Transfers this node's leaderships ahead of its shutdown. The node keeps running, and may become a leader again.
-    #[doc(hidden)]
     pub fn transfer_leaderships(&self) -> impl Future<Output = ()> + Send {
-        self.hand_over().boxed()
-    }
-
-    async fn hand_over(&self) {
-        let (all, is_silent) = (self.node().replicas.all(), &|node: &str| self.node().peers.is_silent(node));
-        join_all(all.iter().map(|hosted| hosted.replica.hand_over_before_stop(is_silent))).await;
+        async move {
+            let (all, is_silent) = (self.node().replicas.all(), &|node: &str| self.node().peers.is_silent(node));
+            join_all(all.iter().map(|hosted| hosted.replica.hand_over_before_stop(is_silent))).await;
+        }
+        .boxed()
     }
 }

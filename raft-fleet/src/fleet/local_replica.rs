@@ -12,7 +12,6 @@ pub struct LocalReplica(Hosted);
 impl Fleet {
     /// Returns the running replicas on this node, including those of hibernating groups. A *hibernating* group is an
     /// idle Raft group that sends no messages until it gets a request.
-    #[doc(hidden)]
     pub fn local_replicas(&self) -> Vec<LocalReplica> {
         self.node().replicas.all().into_iter().map(LocalReplica).collect()
     }

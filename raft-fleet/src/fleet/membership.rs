@@ -67,34 +67,10 @@ impl Fleet {
         let changes: BTreeMap<&str, Option<&str>> = changes.into_iter().collect();
         async move {
             change(self.node(), &changes)?;
-            let published = tokio::time::timeout(ADMIN_TIMEOUT, self.publish_attributes());
+            let published = tokio::time::timeout(ADMIN_TIMEOUT, publish_attributes(self.node()));
             published.await.map_err(|_| AttributeError::Late { waited: ADMIN_TIMEOUT })
         }
         .boxed()
-    }
-
-    /// Lists each group with the nodes to which it is assigned, and again with its members if they are known. The two
-    /// differ while replicas move.
-    #[doc(hidden)]
-    pub fn replica_sets(&self) -> Vec<(String, Vec<String>)> {
-        let assigned = self.node().view.assigned_nodes();
-        let members = |(name, _): &(String, _)| Some((name.clone(), self.node().leaders.get(name)?.members));
-        let members = assigned.iter().filter_map(members).filter(|(_, members)| !members.is_empty()).collect();
-        [assigned, members].concat()
-    }
-
-    async fn publish_attributes(&self) {
-        let node = self.node();
-        node.running().await;
-        loop {
-            let began = Instant::now();
-            match send_registration(node, ATTEMPT_TIMEOUT).await {
-                Ok(Reply::Done { index }) => return node.view.reach(index).await,
-                Ok(Reply::Refused(refusal)) => tracing::debug!(%refusal, "attribute update was refused"),
-                Err(error) => tracing::debug!(%error, "attribute update failed, retrying"),
-            }
-            tokio::time::sleep_until(began + PAUSE).await;
-        }
     }
 }
 
@@ -118,4 +94,17 @@ fn change(node: &Node, changes: &BTreeMap<&str, Option<&str>>) -> Result<(), Att
     }
     *attributes = changed;
     Ok(())
+}
+
+async fn publish_attributes(node: &Node) {
+    node.running().await;
+    loop {
+        let began = Instant::now();
+        match send_registration(node, ATTEMPT_TIMEOUT).await {
+            Ok(Reply::Done { index }) => return node.view.reach(index).await,
+            Ok(Reply::Refused(refusal)) => tracing::debug!(%refusal, "attribute update was refused"),
+            Err(error) => tracing::debug!(%error, "attribute update failed, retrying"),
+        }
+        tokio::time::sleep_until(began + PAUSE).await;
+    }
 }

@@ -10,7 +10,6 @@ use rafted_value::error::QueryError;
 use super::{CALL_TIMEOUT, Fleet};
 use crate::cluster::NodePhase;
 use crate::messages::{AskPurge, PurgeProgress};
-use crate::purge;
 
 /// The progress of a purge. Each node of the cluster is in one of the lists.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -32,7 +31,6 @@ impl Fleet {
     /// Makes all nodes remove the data that was deleted or overwritten before this call from their files. Does not wait
     /// for the end. To get the progress, repeat the call on any node with [`PurgeReport::since`]. That also starts the
     /// purge on nodes that have returned or restarted.
-    #[doc(hidden)]
     pub fn purge(
         &self,
         since: Option<LogTime>,
@@ -67,21 +65,5 @@ impl Fleet {
             Ok(report)
         }
         .boxed()
-    }
-
-    /// If this node's purge is stuck, returns since when, and why.
-    #[doc(hidden)]
-    pub fn stuck_purge(&self) -> Option<(LogTime, String)> {
-        self.node().purges.state.lock().stuck.clone()
-    }
-
-    /// If this node's files may contain data that was deleted more than `erase_within` ago, returns since when that is
-    /// the case. Also returns why the purge is stuck, if it is.
-    #[doc(hidden)]
-    pub fn overdue_purge(&self) -> Option<(LogTime, Option<String>)> {
-        let (node, period) = (self.node(), self.config().erase_within());
-        let state = node.purges.state.lock();
-        let purged_at = state.purged_at.filter(|time| purge::age(node, *time) > period)?;
-        Some((purged_at.saturating_add(period).min(node.store.clock().wall()), state.failure.clone()))
     }
 }

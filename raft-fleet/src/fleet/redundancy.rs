@@ -9,6 +9,7 @@ use super::{ADMIN_TIMEOUT, Fleet};
 use crate::cluster::CLUSTER_GROUP;
 use crate::config::FleetConfig;
 use crate::info::{DamagedReplica, DiskFault, FileVerification, StoppedReplica};
+use crate::node_context::Node;
 use crate::recovery::redundancy::{GroupReplicas, MAX_COPY_WAIT, ReplicaProblem, all_replicas};
 use crate::recovery::survey::ask_members;
 use crate::replicas::ReplicaFailure;
@@ -49,7 +50,7 @@ impl Fleet {
     /// then still on the remaining nodes, provided that the cluster has more than one node. A replica that still
     /// runs on damaged files counts as healthy here, so also check [`Fleet::damaged_replicas`] on each node.
     pub fn group_replicas(&self, timeout: Duration) -> impl Future<Output = Option<Vec<GroupReplicas>>> + Send {
-        async move { tokio::time::timeout(timeout, self.survey_replicas(timeout)).await.ok().flatten() }.boxed()
+        async move { tokio::time::timeout(timeout, survey_replicas(self, timeout)).await.ok().flatten() }.boxed()
     }
 
     /// Returns the replicas that should run on this node but do not, because they failed to start or stopped
@@ -59,14 +60,9 @@ impl Fleet {
     /// A [damaged](Fleet::damaged_replicas) replica is not restarted. It is listed until it has been replaced.
     pub fn stopped_replicas(&self) -> Vec<StoppedReplica> {
         let stopped = |failure: ReplicaFailure| StoppedReplica { group: failure.group, reason: failure.reason };
-        let mut stopped = Vec::from_iter(self.failures().into_iter().map(stopped));
+        let mut stopped = Vec::from_iter(failures(self.node()).into_iter().map(stopped));
         stopped.sort();
         stopped
-    }
-
-    /// Returns the reason if this program cannot use the data of one of this node's replicas.
-    pub(super) fn unusable_replica(&self) -> Option<String> {
-        self.failures().into_iter().find(|failure| failure.is_unusable).map(|failure| failure.reason)
     }
 
     /// Waits until you can restart or remove one node without stopping a group: every group has all its replicas, and
@@ -78,8 +74,11 @@ impl Fleet {
         async move {
             loop {
                 let is_whole = |groups: Vec<GroupReplicas>| groups.iter().all(|group| group.lacking().next().is_none());
-                let is_intact = || self.failures().is_empty() && self.damaged_replicas().iter().all(|it| it.is_deleted);
-                if self.group_replicas(SAFE_TIMEOUT).await.is_some_and(is_whole) && is_intact() && !self.differs().await
+                let is_intact =
+                    || failures(self.node()).is_empty() && self.damaged_replicas().iter().all(|it| it.is_deleted);
+                if self.group_replicas(SAFE_TIMEOUT).await.is_some_and(is_whole)
+                    && is_intact()
+                    && !differs(self.node()).await
                 {
                     return;
                 }
@@ -87,26 +86,6 @@ impl Fleet {
             }
         }
         .boxed()
-    }
-
-    async fn differs(&self) -> bool {
-        let all = self.node().replicas.all();
-        let checks = Vec::from_iter(all.iter().map(|hosted| hosted.replica.differs()));
-        stream::iter(checks).buffer_unordered(MAX_COMPARED_AT_ONCE).collect::<Vec<_>>().await.contains(&true)
-    }
-
-    /// Returns the failures of the replicas that should run on this node.
-    fn failures(&self) -> Vec<ReplicaFailure> {
-        let (node, view) = (self.node(), self.node().view.get());
-        let belongs_here = |name: &str, incarnation| {
-            if name == CLUSTER_GROUP {
-                return view.voters(node.config.cluster_voters()).contains(&node.name.as_str());
-            }
-            let group = view.group(name).filter(|group| group.incarnation == incarnation);
-            group.is_some_and(|group| view.places(name, group.replicas).contains(&node.name.as_str()))
-        };
-        let failures = node.replicas.failures().into_iter();
-        failures.filter(|failure| belongs_here(&failure.group, failure.incarnation)).collect()
     }
 
     /// Returns this node's damaged replicas, including those that were deleted in the last ten minutes. If the other
@@ -169,23 +148,6 @@ impl Fleet {
         }
     }
 
-    async fn survey_replicas(&self, timeout: Duration) -> Option<Vec<GroupReplicas>> {
-        // Give each survey only a quarter of `timeout`, because a single unreachable node makes a survey use up all the
-        // time that it is given.
-        let (node, survey_timeout, deadline) = (self.node(), timeout / 4, Instant::now() + timeout);
-        if !node.is_running() || !self.catch_up(survey_timeout).await {
-            return None;
-        }
-        let before = ask_members(node, survey_timeout).await;
-        let mut now = before.clone();
-        // Repeat the survey while replicas lag, because the latest entries may still be in flight.
-        while now.is_behind(&before) && Instant::now() + SURVEY_INTERVAL + survey_timeout < deadline {
-            tokio::time::sleep(SURVEY_INTERVAL).await;
-            now = ask_members(node, survey_timeout).await;
-        }
-        Some(all_replicas(&node.view.get(), node.config.cluster_voters(), &before, &now))
-    }
-
     /// Lists the groups that have lost their majority, and could regain it if `node` came back with its data. Unless
     /// the list is empty, [`Fleet::remove_node`] fails.
     ///
@@ -198,7 +160,7 @@ impl Fleet {
         timeout: Duration,
     ) -> impl Future<Output = Option<Vec<String>>> + Send {
         async move {
-            if self.is_left_out(node) {
+            if is_left_out(self.node(), node) {
                 return Some(Vec::new());
             }
             let deadline = Instant::now() + timeout;
@@ -206,7 +168,7 @@ impl Fleet {
             loop {
                 let left = deadline.saturating_duration_since(Instant::now());
                 if let Some(groups) = self.group_replicas(left.min(timeout / 3)).await {
-                    let needs = |group: &GroupReplicas| group.needs(node) || self.may_hold(group, node);
+                    let needs = |group: &GroupReplicas| group.needs(node) || may_hold(self.node(), group, node);
                     let groups = groups.into_iter().filter(needs).map(|group| group.name);
                     needing = Some(groups.collect::<Vec<_>>());
                 }
@@ -218,22 +180,64 @@ impl Fleet {
         }
         .boxed()
     }
+}
 
-    /// Whether `node` may hold a replica of a group that has no leader. The answer comes from the last list of members
-    /// that this node has cached.
-    fn may_hold(&self, group: &GroupReplicas, node: &str) -> bool {
-        let cached = || self.node().leaders.get(&group.name).unwrap_or_default();
-        group.replicas.is_empty() && cached().members.iter().any(|member| member == node)
-    }
+/// Returns the reason if this program cannot use the data of one of this node's replicas.
+pub(super) fn unusable_replica(node: &Node) -> Option<String> {
+    failures(node).into_iter().find(|failure| failure.is_unusable).map(|failure| failure.reason)
+}
 
-    /// Whether `node` was left out of a recovery of the whole cluster. After such a recovery, the cluster refuses
-    /// connections from the nodes that were left out. So if the cluster has been recovered and `node` has never
-    /// connected to this process, the function assumes that `node` was left out.
-    ///
-    /// This assumption is wrong if `node` took part in the recovery, but has been unreachable ever since this process
-    /// started.
-    fn is_left_out(&self, node: &str) -> bool {
-        let was_recovered = self.node().replicas.cluster().is_some_and(|cluster| cluster.generation > 0);
-        was_recovered && !self.node().is_here(node) && !self.node().peers.was_connected(node)
+async fn differs(node: &Node) -> bool {
+    let all = node.replicas.all();
+    let checks = Vec::from_iter(all.iter().map(|hosted| hosted.replica.differs()));
+    stream::iter(checks).buffer_unordered(MAX_COMPARED_AT_ONCE).collect::<Vec<_>>().await.contains(&true)
+}
+
+/// Returns the failures of the replicas that should run on this node.
+fn failures(node: &Node) -> Vec<ReplicaFailure> {
+    let view = node.view.get();
+    let belongs_here = |name: &str, incarnation| {
+        if name == CLUSTER_GROUP {
+            return view.voters(node.config.cluster_voters()).contains(&node.name.as_str());
+        }
+        let group = view.group(name).filter(|group| group.incarnation == incarnation);
+        group.is_some_and(|group| view.places(name, group.replicas).contains(&node.name.as_str()))
+    };
+    let failures = node.replicas.failures().into_iter();
+    failures.filter(|failure| belongs_here(&failure.group, failure.incarnation)).collect()
+}
+
+/// Whether the node `name` may hold a replica of a group that has no leader. The answer comes from the last list of members
+/// that this node has cached.
+fn may_hold(node: &Node, group: &GroupReplicas, name: &str) -> bool {
+    let cached = || node.leaders.get(&group.name).unwrap_or_default();
+    group.replicas.is_empty() && cached().members.iter().any(|member| member == name)
+}
+
+/// Whether the node `name` was left out of a recovery of the whole cluster. After such a recovery, the cluster refuses
+/// connections from the nodes that were left out. So if the cluster has been recovered and `name` has never
+/// connected to this process, the function assumes that `name` was left out.
+///
+/// This assumption is wrong if `name` took part in the recovery, but has been unreachable ever since this process
+/// started.
+fn is_left_out(node: &Node, name: &str) -> bool {
+    let was_recovered = node.replicas.cluster().is_some_and(|cluster| cluster.generation > 0);
+    was_recovered && !node.is_here(name) && !node.peers.was_connected(name)
+}
+
+async fn survey_replicas(fleet: &Fleet, timeout: Duration) -> Option<Vec<GroupReplicas>> {
+    // Give each survey only a quarter of `timeout`, because a single unreachable node makes a survey use up all the
+    // time that it is given.
+    let (node, survey_timeout, deadline) = (fleet.node(), timeout / 4, Instant::now() + timeout);
+    if !node.is_running() || !fleet.catch_up(survey_timeout).await {
+        return None;
     }
+    let before = ask_members(node, survey_timeout).await;
+    let mut now = before.clone();
+    // Repeat the survey while replicas lag, because the latest entries may still be in flight.
+    while now.is_behind(&before) && Instant::now() + SURVEY_INTERVAL + survey_timeout < deadline {
+        tokio::time::sleep(SURVEY_INTERVAL).await;
+        now = ask_members(node, survey_timeout).await;
+    }
+    Some(all_replicas(&node.view.get(), node.config.cluster_voters(), &before, &now))
 }

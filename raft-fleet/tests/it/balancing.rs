@@ -57,7 +57,7 @@ async fn new_nodes_get_their_share_after_a_pause_and_then_nothing_moves() {
     sleep(3 * PASS).await;
     assert!(fleets.iter().all(|fleet| all_places(fleet) == settled));
     assert_eq!(Vec::from_iter(client.replica_sets().into_iter().map(|(_, nodes)| nodes)), settled);
-    assert_eq!(fleets[4].balance_report().nodes.len(), 6);
+    assert_eq!(fleets[4].monitor().balance_report().nodes.len(), 6);
     assert_eq!(fleets[0].health().await.problems, []);
     shutdown_all(fleets).await;
 }

@@ -48,7 +48,7 @@ async fn five_groups_on_four_nodes_in_two_zones_count_from_any_node() {
     }
     let other = fleets[0].places("consensus0", 3)[2].clone();
     for fleet in &fleets {
-        fleet.prefer_leaders([("consensus0".to_owned(), other.clone())].into());
+        fleet.placement().prefer_leaders([("consensus0".to_owned(), other.clone())].into());
         assert_eq!(fleet.places("consensus0", 3)[0], other);
     }
     let leads = || (leader(&fleets[3], "consensus0").as_ref() == Some(&other)).then_some(());

@@ -108,7 +108,7 @@ impl LoadReporter {
         loop {
             sleep(OVERDUE_CHECK_INTERVAL).await;
             let Some(keyspaces) = self.fleet.led::<Keyspaces>(KEYSPACES_GROUP) else { continue };
-            self.fleet.widen(KEYSPACES_GROUP).await;
+            self.fleet.placement().widen(KEYSPACES_GROUP).await;
             self.replace_former_defaults().await;
             let (led, now) = (keyspaces.clone(), keyspaces.latest_log_time());
             let overdue = run_blocking(move || led.read(|keyspaces, _| keyspaces.overdue(now))).await;
@@ -171,7 +171,7 @@ impl LoadReporter {
                     (route.id, weight.is_pinned || keyed.moves() && demand == NodeDemand::Split);
                 self.weights.lock().insert(shard.group.clone(), (weight, Instant::now()));
                 // A merge would copy another shard onto this one's nodes.
-                let must_stay = demand == NodeDemand::Nothing && self.fleet.lacks_room(&shard.group);
+                let must_stay = demand == NodeDemand::Nothing && self.fleet.placement().lacks_room(&shard.group);
                 let demand = if must_stay { NodeDemand::Stay } else { demand };
                 keyed.moves().then(|| self.sample_shard(keyed, &route.policy, shard, demand, allowed, loads))?
             };

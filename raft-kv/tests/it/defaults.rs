@@ -93,10 +93,10 @@ async fn timeouts_run_behind_many_stuck_ones_and_without_a_handle_of_the_node() 
 async fn health_names_a_large_key_and_the_time_of_a_query_advances() {
     let (_world, kv, leases) = one_node().await;
     leases.command("big", Order::Note(1 << 20)).await.unwrap();
-    let problem = WAIT.until("a report", async || kv.fleet().replica_health().problems.pop()).await;
+    let problem = WAIT.until("a report", async || kv.fleet().monitor().replica_health().problems.pop()).await;
     assert!(problem.code == "value_large" && problem.message.contains("the key \"big\""), "{problem}");
     leases.command("big", Order::Note(1)).await.unwrap();
-    WAIT.until("the report ends", async || kv.fleet().replica_health().problems.is_empty()).await;
+    WAIT.until("the report ends", async || kv.fleet().monitor().replica_health().problems.is_empty()).await;
 
     let before = leases.query("big", ()).await.unwrap();
     sleep(Duration::from_secs(30)).await;

@@ -333,7 +333,10 @@ impl Shared {
     }
 
     fn query_index(&self, state: &Content) -> u64 {
-        state.meta.last_log_id.map_or(0, |id| context_index(&self.factory, state, id.index, shared_entry::MAX_COMMANDS - 1))
+        state
+            .meta
+            .last_log_id
+            .map_or(0, |id| context_index(&self.factory, state, id.index, shared_entry::MAX_COMMANDS - 1))
     }
 
     /// The number of commands in the last applied entry, or 1 if it had none.

@@ -136,8 +136,9 @@ impl QueryQueue {
     fn run_job(self: &Arc<Self>) {
         while let Some(first) = self.take_if(|_| true) {
             if first.kind == Kind::Linearizable {
-                let more =
-                    std::iter::from_fn(|| self.take_if(|kind| kind == Kind::Linearizable && ProcessorTime::is_counting()));
+                let more = std::iter::from_fn(|| {
+                    self.take_if(|kind| kind == Kind::Linearizable && ProcessorTime::is_counting())
+                });
                 let measured = std::iter::once(first).chain(more).take(QUERIES_PER_MEASUREMENT);
                 self.shared.processor_time.count(|| measured.for_each(|queued| self.answer(queued)));
             } else {

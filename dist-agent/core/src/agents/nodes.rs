@@ -268,7 +268,7 @@ impl Nodes {
             Source::Node { fleet, registry, config } => {
                 let (name, modules, states) = (fleet.name().as_str(), registry.versions(), registry.oldest_states());
                 let nodes = fleet.nodes();
-                let room = Room::new(&nodes, || fleet.replica_sets());
+                let room = Room::new(&nodes, || fleet.placement().replica_sets());
                 let published = ClusterModules::new(nodes, Some((name, &modules, &states)));
                 ClusterModules { tick_interval: Some(config.tick_interval()), room, ..published }
             }

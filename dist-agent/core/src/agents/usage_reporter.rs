@@ -137,7 +137,7 @@ impl QuotaReporter {
             }
             if now >= self.next_widening {
                 self.next_widening = now + SWEEP_INTERVAL;
-                self.kv.fleet().widen(GROUP_NAME).await;
+                self.kv.fleet().placement().widen(GROUP_NAME).await;
             }
             if now >= self.next_turn {
                 self.next_turn = now + TURN_INTERVAL;

@@ -39,7 +39,7 @@ pub(super) async fn nodes(
     let serving = shared.serving()?;
     let stale = !serving.fleet().catch_up(CATCH_UP_TIMEOUT.min(options.timeout())).await;
     let (nodes, next) = page.of(serving.nodes(!stale), |node| &node.name)?;
-    let balancing_paused = serving.fleet().is_balancing_paused().then_some(true);
+    let balancing_paused = serving.fleet().placement().is_balancing_paused().then_some(true);
     Answer::json(&NodeList { nodes, stale, next, balancing_paused })
 }
 

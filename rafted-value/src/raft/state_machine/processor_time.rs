@@ -76,5 +76,4 @@ impl Shared {
         let at = self.summary.lock().last_result_at;
         self.clock.monotonic().saturating_sub(at)
     }
-
 }

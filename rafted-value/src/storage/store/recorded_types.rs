@@ -57,7 +57,9 @@ impl Store {
             let mut cached = self.inner.types.lock().await;
             let (store, known) = (self.clone(), cached.clone());
             let check = move || -> Result<(bool, Record), StartError> {
-                let before = known.map_or_else(|| read_types(store.inner.files.as_ref()), Ok).map_err(|error| types_error(&store, error))?;
+                let before = known
+                    .map_or_else(|| read_types(store.inner.files.as_ref()), Ok)
+                    .map_err(|error| types_error(&store, error))?;
                 let mut record = before.clone();
                 for subject in &subjects {
                     let refused = |reason| StartError::Invalid(format!("{}: {reason}", subject.0));
@@ -90,7 +92,6 @@ impl Store {
         };
         self.threads().run(find).await?
     }
-
 }
 
 fn read_types(files: Option<&NodeDir>) -> io::Result<Record> {
@@ -136,9 +137,9 @@ fn check_subject(store: &Store, (name, factory, replicas): &Subject, record: &mu
     // A query shows the default of a new field even before any data has the field's version.
     let in_use = survey.newest.map(|newest| own.versions_with_other_defaults(record).fold(newest, u32::max));
     record.retain(|subject, version, _| subject != name || Some(version) <= in_use);
-    types.judge(&own.conflicts_with(record)).map_err(|lines| {
-        format!("a stored type has changed without a new version. The data is untouched.{lines}")
-    })?;
+    types
+        .judge(&own.conflicts_with(record))
+        .map_err(|lines| format!("a stored type has changed without a new version. The data is untouched.{lines}"))?;
     if !survey.is_doubtful {
         record.extend(&own);
     }

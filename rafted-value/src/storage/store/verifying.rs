@@ -52,7 +52,8 @@ impl<'a> Verifier<'a> {
                 && let Err(error) = self.check_tree(name).await?
             {
                 // A snapshot from another node, or a draft, replaces the whole tree.
-                let is_replaced = Self::new(self.store, None).check_snapshot(replica).await?.is_ok_and(|now| now != tree);
+                let is_replaced =
+                    Self::new(self.store, None).check_snapshot(replica).await?.is_ok_and(|now| now != tree);
                 return if is_replaced { self.verify_replica(replica).await } else { damage(error) };
             }
             self.check_entries(replica.get()).await?.map_or_else(damage, |()| Ok(None))
@@ -62,7 +63,8 @@ impl<'a> Verifier<'a> {
 
     /// Verifies only the snapshot of a replica, without a pause.
     pub fn verify_snapshot(self, replica: ReplicaId) -> BoxFuture<'a, Found> {
-        async move { Self::new(self.store, None).check_snapshot(replica).await?.map_or_else(damage, |_| Ok(None)) }.boxed()
+        async move { Self::new(self.store, None).check_snapshot(replica).await?.map_or_else(damage, |_| Ok(None)) }
+            .boxed()
     }
 
     /// Verifies the log and the node file. A damaged node file is written again, and not reported.
@@ -190,4 +192,3 @@ fn is_inconclusive(error: &io::Error) -> bool {
 fn damage(error: io::Error) -> Found {
     if is_inconclusive(&error) { Err(error) } else { Ok(Some(error.to_string())) }
 }
-

@@ -332,7 +332,7 @@ impl Cluster<'_> {
 
     /// Returns the problems of all nodes' replicas.
     async fn problems(&self) -> Vec<Problem> {
-        let of_node = |node| self.on(node, async |kv| kv.fleet().replica_health().problems);
+        let of_node = |node| self.on(node, async |kv| kv.fleet().monitor().replica_health().problems);
         join_all((0..3).map(of_node)).await.concat()
     }
 

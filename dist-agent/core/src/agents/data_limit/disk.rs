@@ -45,7 +45,8 @@ pub(super) async fn follow(fleet: Fleet) {
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         interval.tick().await;
-        let Some((free, tables)) = fleet.store().space().free_disk_bytes().await.zip(fleet.store().table_stats()) else {
+        let Some((free, tables)) = fleet.store().space().free_disk_bytes().await.zip(fleet.store().table_stats())
+        else {
             continue;
         };
         let reserve = tables.reserve_bytes();
