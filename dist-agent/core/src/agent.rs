@@ -11,7 +11,6 @@ pub mod effects;
 pub mod failure;
 #[doc(hidden)]
 pub mod versions;
-#[doc(hidden)]
 pub mod floors;
 
 use std::any::Any;

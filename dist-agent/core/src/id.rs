@@ -59,7 +59,6 @@ impl AgentId {
     }
 
     /// Like [`AgentId::new`], but takes borrowed parts.
-    #[doc(hidden)]
     pub fn of(quota: &str, module: &str, key: &str) -> Result<Self, IdError> {
         check(quota, module, key)?;
         Ok(Self::at([quota, SEPARATOR, module, SEPARATOR, key].concat().into(), quota, module))
@@ -95,7 +94,6 @@ impl AgentId {
     }
 
     /// The stored key, borrowed.
-    #[doc(hidden)]
     pub fn as_stored(&self) -> &str {
         &self.stored
     }

@@ -25,11 +25,9 @@ pub mod blob;
 // The other three layers.
 pub mod state_machine;
 pub mod agent;
-#[doc(hidden)]
 pub mod selecting;
 pub mod stored;
 // All layers use these modules.
-#[doc(hidden)]
 pub mod runner_gate;
 pub mod caller;
 pub mod error;

@@ -47,7 +47,6 @@ impl Index {
     }
 
     /// Takes the place of the index in a search that uses none.
-    #[doc(hidden)]
     pub fn none() -> Self {
         Self::new("-", "()", 1)
     }
@@ -65,7 +64,6 @@ impl Index {
     }
 
     /// Records whether the values have a decimal. If so, rounded entries are refreshed once the forms allow exact ones.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_decimals(self, has_decimals: bool) -> Self {
         Self { has_decimals, ..self }

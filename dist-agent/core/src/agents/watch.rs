@@ -81,7 +81,6 @@ impl AgentWatch {
     }
 
     /// Sets the caller of the query.
-    #[doc(hidden)]
     #[must_use]
     pub fn on_behalf_of(self, caller: Caller) -> Self {
         Self { caller, watch: None, ..self }

@@ -103,7 +103,6 @@ impl Registry {
     }
 
     /// Adds a module that need not have a Rust type.
-    #[doc(hidden)]
     pub fn add(&mut self, code: &'static dyn Module) -> Result<(), RegisterError> {
         let module = code.name();
         check_name("module", module)?;
@@ -240,7 +239,6 @@ impl Registry {
     }
 
     /// The indexes of a module. An unknown module has none.
-    #[doc(hidden)]
     pub fn indexes(&self, module: &str) -> &[Index] {
         self.indexes.get(module).map(Vec::as_slice).unwrap_or_default()
     }
@@ -251,25 +249,21 @@ impl Registry {
     }
 
     /// Whether indexes must still round their decimals, so that the previous release can search them.
-    #[doc(hidden)]
     pub fn rounds_decimals(&self) -> bool {
         self.local.rounds_decimals.load(SeqCst)
     }
 
     /// Adds a part of the program to its fingerprint, by which nodes see whether they all run the same one.
-    #[doc(hidden)]
     pub fn add_program(&self, part: &[u8]) {
         self.local.program.fetch_xor(raft_kv::fingerprint(part), Relaxed);
     }
 
     /// Returns the way to read the states of a module as JSON.
-    #[doc(hidden)]
     pub fn view(&self, module: &str) -> Option<&Arc<View>> {
         self.views.get(module)
     }
 
     /// Gives a view to a module that does not describe its states.
-    #[doc(hidden)]
     pub fn add_view(&mut self, module: &'static str, show: ShowState) {
         self.views.entry(module).or_insert_with(|| View { shapes: vec![Shape::Any], show, is_stored: false }.into());
     }
@@ -282,7 +276,7 @@ impl Registry {
         self.hooks.get(module)
     }
 
-    #[doc(hidden)]
+    /// The names of the registered sinks.
     pub fn sink_names(&self) -> Vec<&str> {
         self.sinks.keys().map(String::as_str).collect()
     }

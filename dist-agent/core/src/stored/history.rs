@@ -69,7 +69,7 @@ rafted_value::messages! {
         pub after: Option<LogTime>,
     }
 
-    #[doc(hidden)]
+    /// A row that a change has written or deleted.
     pub struct RowChange {
         /// The stored name of the collection.
         pub collection: String,

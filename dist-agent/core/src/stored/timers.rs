@@ -146,7 +146,6 @@ impl Moment {
     }
 
     /// See [`Context::timer_key`](crate::Context::timer_key).
-    #[doc(hidden)]
     pub fn timer_key(&self) -> Option<String> {
         self.timer_run.map(|[first, second]| format!("{first:016x}{second:016x}"))
     }

@@ -29,7 +29,6 @@ pub(crate) struct AgentJobs {
 
 impl Registry {
     /// Adds a job. A mistake in it is reported when the node starts.
-    #[doc(hidden)]
     pub fn job<A: Methods + Default>(
         &mut self,
         name: &str,

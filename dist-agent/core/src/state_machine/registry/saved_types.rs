@@ -9,7 +9,6 @@ use super::Registry;
 use crate::agent::versions::known_types::KnownTypes;
 
 /// The types of the modules whose code runs in other processes.
-#[doc(hidden)]
 pub trait AppTypes: Send + Sync + 'static {
     /// Describes them for a backup.
     fn text(&self) -> String;
@@ -18,8 +17,7 @@ pub trait AppTypes: Send + Sync + 'static {
     fn conflicts_with(&self, saved: &str, modules: &[String]) -> Vec<String>;
 }
 
-/// A stored form.
-#[doc(hidden)]
+/// The types of the program that has written a backup. This is a stored form.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedTypes {
     /// Has the format of the file `modules` in a data directory.
@@ -33,19 +31,18 @@ pub struct SavedTypes {
 }
 
 impl Registry {
-    #[doc(hidden)]
+    /// Sets the types of the modules whose code runs in other processes.
     pub fn set_app_types(&mut self, types: Arc<dyn AppTypes>) {
         self.app_types = Some(types);
     }
 
-    #[doc(hidden)]
+    /// Describes the types of all modules, for a backup.
     pub fn saved_types(&self) -> SavedTypes {
         SavedTypes { rust: self.types().text(), app: self.app_types.as_ref().map(|types| types.text()), cluster: None }
     }
 
     /// Returns each reason why this program would misread the saved agents of these modules. An unknown module is no
     /// such reason.
-    #[doc(hidden)]
     pub fn conflicts_with(&self, saved: &SavedTypes, modules: &[String]) -> Vec<String> {
         let (mut own, mut before) = (self.types(), KnownTypes::parse(&saved.rust));
         own.keep_stored(modules);
