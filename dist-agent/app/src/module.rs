@@ -16,7 +16,7 @@ use dist_agent_core::agent::effects::UNVERSIONED;
 use dist_agent_core::agent::failure::JsonReply;
 use dist_agent_core::agent::indexes::{Index, IndexValues};
 use dist_agent_core::agent::module::{
-    Converter as _, Inputs, Module, Ran, Work, dynamic, refuse_outsider, visit_rows_with,
+    Converter as _, Inputs, Module, Properties, Ran, Work, dynamic, refuse_outsider, visit_rows_with,
 };
 use dist_agent_core::agent::named_sinks::HttpSinks;
 use dist_agent_core::agent::versions::conversions::ModuleType;
@@ -123,24 +123,15 @@ impl Module for AppModule {
         1
     }
 
-    fn keeps_refused_effects(&self) -> bool {
-        self.manifest().keeps_refused_effects
-    }
-
-    fn always_refires(&self) -> bool {
-        false
-    }
-
-    fn max_collection_bytes(&self) -> u64 {
-        self.class.max_collection_bytes()
-    }
-
-    fn has_rows(&self) -> bool {
-        true
-    }
-
-    fn raises_commands(&self) -> bool {
-        false
+    fn properties(&self) -> Properties {
+        Properties {
+            keeps_refused_effects: self.manifest().keeps_refused_effects,
+            always_refires: false,
+            max_collection_bytes: self.class.max_collection_bytes(),
+            has_rows: true,
+            raises_commands: false,
+            queries_have_caller: true,
+        }
     }
 
     fn runs_when_full(&self, _: &[u8]) -> bool {
@@ -292,10 +283,6 @@ impl Module for AppModule {
     ) -> Result<Vec<Vec<u8>>, (usize, HandlerError)> {
         let agents = Vec::from_iter(agents.iter().map(|(inputs, state)| (self.calls(*inputs), *state)));
         Calls::query_page(&agents, query, caller)
-    }
-
-    fn queries_have_caller(&self) -> bool {
-        true
     }
 
     fn is_internal_query(&self, query: &[u8]) -> Result<bool, HandlerError> {

@@ -37,20 +37,29 @@ pub use self::converting::{Converter, Work, visit_rows_with};
 /// The maximum size of an encoded error that an `or_else` gets.
 const MAX_REFUSAL_BYTES: usize = 64 << 10;
 
+/// The fixed choices of a module's author.
+#[derive(Debug, Clone, Copy)]
+pub struct Properties {
+    /// [`Agent::KEEPS_REFUSED_EFFECTS`].
+    pub keeps_refused_effects: bool,
+    /// [`BuiltIn::always_refires`].
+    pub always_refires: bool,
+    /// [`Agent::MAX_COLLECTION_BYTES`].
+    pub max_collection_bytes: u64,
+    /// Whether the agents may have collections and named timers.
+    pub has_rows: bool,
+    /// [`BuiltIn::raises_commands`].
+    pub raises_commands: bool,
+    /// Whether queries see their caller.
+    pub queries_have_caller: bool,
+}
+
 /// A type-erased module: the methods of an [`Agent`] type, with encoded arguments and results.
 pub trait Module: Send + Sync {
     fn name(&self) -> &'static str;
     fn version(&self) -> u32;
     fn query_version(&self) -> u32;
-    fn keeps_refused_effects(&self) -> bool;
-    /// [`BuiltIn::always_refires`].
-    fn always_refires(&self) -> bool;
-
-    fn max_collection_bytes(&self) -> u64;
-    /// [`Agent::HAS_ROWS`].
-    fn has_rows(&self) -> bool;
-    /// [`BuiltIn::raises_commands`].
-    fn raises_commands(&self) -> bool;
+    fn properties(&self) -> Properties;
     /// Whether `command` may run even while a node of the cluster is at its data limit. `command` must be encoded in
     /// the module's newest format.
     fn runs_when_full(&self, command: &[u8]) -> bool;
@@ -125,7 +134,6 @@ pub trait Module: Send + Sync {
     ) -> Vec<Vec<Result<IndexValues, HandlerError>>> {
         Vec::new()
     }
-    fn queries_have_caller(&self) -> bool;
     /// Whether a query in the newest format is `#[internal]`.
     fn is_internal_query(&self, query: &[u8]) -> Result<bool, HandlerError>;
     /// Prepares a query for a node that has refused its version; see `conversions::adapt_query`.
@@ -220,7 +228,7 @@ impl dyn Module + '_ {
     /// Like [`Module::check_caller`], for a query in the newest format. Returns the caller to send with the query.
     /// That is `Unknown` if the module has no use for a caller.
     pub(crate) fn check_query<'c>(&self, query: &[u8], caller: &'c Caller) -> Result<&'c Caller, AgentError> {
-        let sent = if self.queries_have_caller() { caller } else { &Caller::Unknown };
+        let sent = if self.properties().queries_have_caller { caller } else { &Caller::Unknown };
         if caller.is_internal() {
             return Ok(sent);
         }
@@ -249,7 +257,7 @@ impl dyn Module + '_ {
     /// If this is a built-in module, converts a command of an earlier `version` to the newest one. A stored effect may
     /// have such a version. It would store the state in that version, too, and lose what only the newest one records.
     pub(crate) fn raised_command(&self, version: u32, command: &[u8]) -> Option<Vec<u8>> {
-        let is_outdated = version < self.version() && self.raises_commands();
+        let is_outdated = version < self.version() && self.properties().raises_commands;
         is_outdated.then(|| self.downgrade(version, self.version(), command)).flatten()
     }
 
@@ -361,7 +369,7 @@ fn former<A: Agent>(version: u32) -> Option<&'static dyn Module> {
 
 /// Whether a state of this version can be converted only together with its collections.
 pub fn needs_rows_to_convert<A: Agent>(version: u32) -> bool {
-    former::<A>(version).is_some_and(|former| former.has_rows())
+    former::<A>(version).is_some_and(|former| former.properties().has_rows)
 }
 
 fn former_for_query<A: Agent>(version: u32, state: u32) -> Option<&'static dyn Module> {
@@ -381,24 +389,15 @@ impl<A: Agent> Module for TypedModule<A> {
         A::QUERY_VERSION
     }
 
-    fn keeps_refused_effects(&self) -> bool {
-        A::KEEPS_REFUSED_EFFECTS
-    }
-
-    fn always_refires(&self) -> bool {
-        A::BUILT_IN.always_refires
-    }
-
-    fn max_collection_bytes(&self) -> u64 {
-        A::MAX_COLLECTION_BYTES
-    }
-
-    fn has_rows(&self) -> bool {
-        A::HAS_ROWS
-    }
-
-    fn raises_commands(&self) -> bool {
-        A::BUILT_IN.raises_commands
+    fn properties(&self) -> Properties {
+        Properties {
+            keeps_refused_effects: A::KEEPS_REFUSED_EFFECTS,
+            always_refires: A::BUILT_IN.always_refires,
+            max_collection_bytes: A::MAX_COLLECTION_BYTES,
+            has_rows: A::HAS_ROWS,
+            raises_commands: A::BUILT_IN.raises_commands,
+            queries_have_caller: A::QUERIES_HAVE_CALLER,
+        }
     }
 
     fn runs_when_full(&self, command: &[u8]) -> bool {
@@ -517,10 +516,6 @@ impl<A: Agent> Module for TypedModule<A> {
         let query = conversions::read_query::<A>(version, query)?;
         let answer = catch_panic(inputs.id, || calling::query::<A>(inputs, state, query, caller))??;
         conversions::write_answer::<A>(version, &answer)
-    }
-
-    fn queries_have_caller(&self) -> bool {
-        A::QUERIES_HAVE_CALLER
     }
 
     fn is_internal_query(&self, query: &[u8]) -> Result<bool, HandlerError> {

@@ -34,7 +34,7 @@ fn modules(registry: &Registry) -> impl Iterator<Item = &'static dyn Module> {
 
 /// Whether attributes or former code can be deleted from a module after a conversion. A built-in module keeps them.
 pub(super) fn has_old_versions(module: &dyn Module) -> bool {
-    module.knows_versions() && module.version() > FIRST_VERSION && !module.raises_commands()
+    module.knows_versions() && module.version() > FIRST_VERSION && !module.properties().raises_commands
 }
 
 fn check(module: &dyn Module, entry: Retirement, place: &str) -> Result<(), String> {
@@ -88,7 +88,7 @@ pub(super) fn prepare(mut fleet: FleetBuilder, registry: &Registry) -> Result<Fl
         // Without an entry, only the types show what has run here. Under earlier releases, an agent on the trait may
         // have dropped its old versions long ago.
         let versions = types.state_versions(module.name()).into_iter();
-        let oldest = if module.code_for(0).has_rows() { versions.min() } else { versions.max() };
+        let oldest = if module.code_for(0).properties().has_rows { versions.min() } else { versions.max() };
         match entries.get(module.name()).copied().or(oldest.map(|oldest| Retirement { oldest, ..Retirement::NONE })) {
             Some(entry) => results.push(check(module, entry, "this node").and_then(|()| {
                 entries.get(module.name()).map_or(Ok(()), |stored| check_gaps(module, *stored, &types))

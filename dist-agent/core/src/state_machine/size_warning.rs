@@ -29,7 +29,8 @@ impl AgentCell {
     }
 
     pub(crate) fn near_limit(&self, agent: &str, module: Option<&dyn Module>) -> Option<NearLimit> {
-        let rows = (false, self.rows.bytes(), module.map_or(u64::MAX, Module::max_collection_bytes));
+        let rows =
+            (false, self.rows.bytes(), module.map_or(u64::MAX, |module| module.properties().max_collection_bytes));
         let mut sizes = [(true, self.state_bytes(), MAX_STATE_BYTES as u64), rows].into_iter();
         let (is_state, bytes, limit) = sizes.find(|(_, bytes, limit)| is_near(*bytes, *limit))?;
         Some(NearLimit { agent: agent.to_owned(), is_state, bytes, limit })

@@ -282,7 +282,7 @@ impl TestShard {
             UserCommand { incarnation: INCARNATION, version, tick_millis, grant: Some(SLOT), origin, command };
         let sender = if let Caller::Agent(sender) = &caller { sender.module() } else { "" };
         let sender = self.modules.get(sender).and_then(|registry| registry.module(sender));
-        let is_kept = sender.is_some_and(Module::keeps_refused_effects);
+        let is_kept = sender.is_some_and(|module| module.properties().keeps_refused_effects);
         let if_exists = effect.is_some_and(|(_, effect)| effect.kind.requires_target());
         let instance = effect.and_then(|(_, effect)| effect.kind.sent_instance());
         let is_callback = instance.is_some() && then.is_none();

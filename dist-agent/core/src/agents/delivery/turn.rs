@@ -383,7 +383,7 @@ impl<'a> Sender<'a> {
         let registry = &self.agents.inner.registry;
         let reply = target.read_reply(reply.clone()).unwrap_or(reply);
         let json = registry.shown_replies.get(target.name()).and_then(|show| show(&reply));
-        let is_kept = registry.module(self.id.module()).is_none_or(Module::keeps_refused_effects);
+        let is_kept = registry.module(self.id.module()).is_none_or(|module| module.properties().keeps_refused_effects);
         DeadLetter::refusal(&json.unwrap_or_else(|| format!("the bytes \"{}\"", reply.escape_ascii())), is_kept)
     }
 
@@ -416,7 +416,7 @@ impl<'a> Sender<'a> {
         let target = (&self.id, inner.registered(&self.id).map_err(not_delivered)?);
         let lane = &turn.report.lane;
         // Only a handler on the trait sees that its agent is missing.
-        let needs_agent = if_exists || target.1.has_rows();
+        let needs_agent = if_exists || target.1.properties().has_rows;
         if if_exists {
             // The agent may be erased after the answer has failed. Every state ends with an empty suffix.
             turn.owner_suffix = Some(Vec::new());

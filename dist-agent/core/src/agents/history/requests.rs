@@ -158,7 +158,7 @@ impl<'a> Histories<'a> {
     /// Whether a rewind brings back the timers that have fired since its time. If the agent has sent effects, they
     /// might send those again, so they stay fired. But some built-in agents are invalid without their timer.
     pub fn refires(self, module: &str, plan: &Plan) -> bool {
-        plan.effects_sent == 0 || self.registry.module(module).is_some_and(|module| module.always_refires())
+        plan.effects_sent == 0 || self.registry.module(module).is_some_and(|module| module.properties().always_refires)
     }
 
     /// Undoes the changes after `to`, unless the agent has changed since the change `newest`.
