@@ -49,7 +49,7 @@ pub(crate) async fn balance(node: Arc<Node>) {
                 busy_until = Instant::now() + CALM_INTERVAL;
             }
             sleep(BUSY_INTERVAL).await;
-            if *node.cluster_role.leads.borrow() != Some(led) {
+            if node.cluster_role.leads.get() != Some(led) {
                 break;
             }
             let is_wanted = !node.local.lock().balancing.weighers.is_empty();

@@ -143,9 +143,9 @@ impl Fleet {
         async move {
             let node = self.node();
             let mut progress = node.lifecycle.progress.subscribe();
-            let settled = progress.wait_for(|progress| *progress != Progress::Joining).await;
+            let settled = progress.wait_for_some(|now| (*now != Progress::Joining).then(|| now.clone())).await;
             // The node owns the sender, so the channel never closes, and the `ShutDown` fallback is never used.
-            let settled = settled.map_or(Progress::Failed(NodeFailure::ShutDown), |progress| progress.clone());
+            let settled = settled.unwrap_or(Progress::Failed(NodeFailure::ShutDown));
             if let Progress::Failed(failure) = settled {
                 return Err(failure.into());
             }
@@ -266,7 +266,7 @@ impl Fleet {
 
     /// Whether this node leads the cluster group, as far as it knows.
     pub fn leads_cluster(&self) -> bool {
-        self.node().cluster_role.leads.borrow().is_some()
+        self.node().cluster_role.leads.get().is_some()
     }
 
     /// Subscribes to future changes in the cluster.

@@ -84,11 +84,11 @@ pub(crate) async fn wake_groups(node: Arc<Node>) {
     let mut liveness = NodeLiveness::default();
     let (mut waking, mut failovers) = (FuturesUnordered::new(), FuturesUnordered::new());
     connected(&node.endpoint, &mut liveness);
-    let mut silent: Arc<HashSet<String>> = silent_changes.borrow_and_update().clone();
+    let mut silent: Arc<HashSet<String>> = silent_changes.get_and_update();
     loop {
         let changes = tokio::select! {
             Ok(()) = silent_changes.changed() => {
-                let now = silent_changes.borrow_and_update().clone();
+                let now = silent_changes.get_and_update();
                 let fell_silent = now.difference(&silent).map(|name| liveness.silent(name));
                 let mut changes: Vec<NodeChange> = fell_silent.collect();
                 for name in silent.difference(&now) {

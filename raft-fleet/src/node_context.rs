@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use batched_comm::{Address, CallError, Endpoint, Message, NodeName, PeerState, Request};
-use checked_locks::Mutex;
+use checked_locks::{Mutex, Published, Subscription};
 use rafted_value::error::QueryError;
 use rafted_value::hosting::DirectoryStart;
 use rafted_value::{ReplicaId, Store};
-use tokio::sync::{broadcast, watch};
+use tokio::sync::broadcast;
 use tokio::time::Instant;
 
 use crate::advice::Advice;
@@ -139,13 +139,13 @@ pub(crate) struct ClusterRole {
     /// The gate opens once the node has verified that its data directory is not an older copy.
     pub(crate) gate: Gate,
     /// Set while this node leads the cluster group.
-    pub(crate) leads: watch::Sender<Option<Leadership>>,
+    pub(crate) leads: Published<Option<Leadership>>,
 }
 
 /// The state of a node's startup and shutdown.
 #[derive(Default)]
 pub(crate) struct Lifecycle {
-    pub(crate) progress: watch::Sender<Progress>,
+    pub(crate) progress: Published<Progress>,
     /// The work that the program does before the node leaves.
     pub(crate) leave_work: LeaveWork,
     /// Whether the node was removed because it was *drained*: it moved all its replicas to other nodes in order to
@@ -286,27 +286,28 @@ impl Node {
     /// Waits until the node has failed or was shut down, and returns the reason.
     pub(crate) async fn failed(&self) -> NodeFailure {
         let mut progress = self.lifecycle.progress.subscribe();
-        match progress.wait_for(|progress| matches!(progress, Progress::Failed(_))).await.as_deref() {
-            Ok(Progress::Failed(failure)) => failure.clone(),
-            _ => NodeFailure::ShutDown,
-        }
+        let failed = progress.wait_for_some(|progress| match progress {
+            Progress::Failed(failure) => Some(failure.clone()),
+            _ => None,
+        });
+        failed.await.unwrap_or(NodeFailure::ShutDown)
     }
 
     pub(crate) fn is_running(&self) -> bool {
-        *self.lifecycle.progress.borrow() == Progress::Running
+        self.lifecycle.progress.read(|progress| *progress == Progress::Running)
     }
 
     /// Waits until the node is registered and its replicas run. If the node has failed, this never returns.
     pub(crate) async fn running(&self) {
         // The wait cannot fail, because the sender is a field of `self`.
-        drop(self.lifecycle.progress.subscribe().wait_for(|progress| *progress == Progress::Running).await);
+        let _ = self.lifecycle.progress.subscribe().wait_for(|progress| *progress == Progress::Running).await;
     }
 }
 
 /// Waits until this node leads the cluster group.
-pub(crate) async fn leadership(leads: &mut watch::Receiver<Option<Leadership>>) -> Leadership {
+pub(crate) async fn leadership(leads: &mut Subscription<Option<Leadership>>) -> Leadership {
     loop {
-        if let Some(leadership) = *leads.borrow_and_update() {
+        if let Some(leadership) = leads.get_and_update() {
             return leadership;
         }
         if leads.changed().await.is_err() {

@@ -4,9 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use checked_locks::Mutex;
+use checked_locks::{Mutex, Published, Subscription};
 use rafted_value::{Store, WireError, messages};
-use tokio::sync::watch;
 
 use crate::bootstrap::{Bootstrap, BootstrapRole, Event};
 use crate::error::{FleetError, NodeFailure};
@@ -69,20 +68,20 @@ pub(crate) struct NodeStateFile {
     store: Store,
     /// Held while a change is synced, so that changes are stored in order. Only blocking threads lock it.
     writing: Mutex<()>,
-    current: watch::Sender<Arc<StoredNodeState>>,
+    current: Published<Arc<StoredNodeState>>,
 }
 
 impl NodeStateFile {
     pub(crate) fn open(store: &Store) -> Result<Arc<Self>, FleetError> {
-        let current = watch::Sender::new(Arc::new(decode(&store.node().extra)?));
+        let current = Published::new(Arc::new(decode(&store.node().extra)?));
         Ok(Arc::new(Self { store: store.clone(), writing: Mutex::new(()), current }))
     }
 
     pub(crate) fn get(&self) -> Arc<StoredNodeState> {
-        self.current.borrow().clone()
+        self.current.get()
     }
 
-    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<StoredNodeState>> {
+    pub(crate) fn subscribe(&self) -> Subscription<Arc<StoredNodeState>> {
         self.current.subscribe()
     }
 
@@ -128,7 +127,7 @@ impl NodeStateFile {
         let state_file = self.clone();
         let changed = rafted_value::hosting::spawn_blocking(move || {
             let _writing = state_file.writing.lock();
-            let before = state_file.current.borrow().clone();
+            let before = state_file.current.get();
             let mut after = StoredNodeState::clone(&before);
             let result = change(&mut after)?;
             if after != *before {

@@ -15,10 +15,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use batched_comm::NodeName;
-use checked_locks::Mutex;
+use checked_locks::{Mutex, Published};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::discovery::log_backoff::LogBackoff;
@@ -39,7 +39,7 @@ pub(crate) struct Seeds {
     node: NodeName,
     sources: Vec<Arc<dyn Discovery>>,
     wanted: Notify,
-    found: watch::Sender<KnownSeeds>,
+    found: Published<KnownSeeds>,
     unanswered: Mutex<LogBackoff>,
 }
 
@@ -70,14 +70,14 @@ impl Seeds {
 
     fn new(node: NodeName, sources: Vec<Arc<dyn Discovery>>) -> Self {
         let unanswered = Mutex::new(LogBackoff::after(UNANSWERED_FOR));
-        Self { node, sources, wanted: Notify::new(), found: watch::Sender::new(KnownSeeds::default()), unanswered }
+        Self { node, sources, wanted: Notify::new(), found: Published::new(KnownSeeds::default()), unanswered }
     }
 
     /// Waits until every discovery has finished its first search, but no longer than `timeout`. Then returns the seeds
     /// that are known.
     pub(crate) async fn get(&self, timeout: Duration) -> Arc<[SocketAddr]> {
         self.are_known(timeout).await;
-        self.found.borrow().seeds.clone()
+        self.found.read(|known| known.seeds.clone())
     }
 
     /// Waits until every discovery has finished its first search, successfully or not. Returns `false` if that takes

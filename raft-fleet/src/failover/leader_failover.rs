@@ -51,12 +51,12 @@ const MAX_CONCURRENT_ELECTIONS: usize = 25;
 /// Elects new leaders whenever another node stops answering. Runs until this node stops.
 pub(crate) async fn fail_over_silent_nodes(node: Arc<Node>) {
     let mut changes = node.peers.subscribe();
-    let mut silent: Arc<HashSet<String>> = changes.borrow_and_update().clone();
+    let mut silent: Arc<HashSet<String>> = changes.get_and_update();
     let mut failovers = FuturesUnordered::new();
     loop {
         tokio::select! {
             Ok(()) = changes.changed() => {
-                let now = changes.borrow_and_update().clone();
+                let now = changes.get_and_update();
                 failovers.extend(now.difference(&silent).cloned().map(|failed| fail_over(&node, failed)));
                 silent = now;
             }

@@ -19,9 +19,9 @@ const MAX_NAMED: usize = 5;
 pub(crate) async fn report_leaderless_groups(node: Arc<Node>) {
     let (mut view, mut silent, mut leaders) = (node.view.subscribe(), node.peers.subscribe(), node.leaders.subscribe());
     loop {
-        view.borrow_and_update();
-        silent.borrow_and_update();
-        leaders.borrow_and_update();
+        view.mark_seen();
+        silent.mark_seen();
+        leaders.mark_seen();
         forget_removed(&node);
         let now = (node.access.clock.wall(), node.access.clock.monotonic());
         let leaderless = node.leaderless.update(without_leader(&node).into_iter(), now);

@@ -61,7 +61,7 @@ impl Monitor<'_> {
     /// Returns the nodes. Only a majority can record that a node is unreachable or back. So unless `is_current`, the
     /// states come from this node's own connections.
     pub fn observed_nodes(self, is_current: bool) -> Vec<ListedNode> {
-        let mut nodes = self.fleet.watch_nodes().borrow().nodes.clone();
+        let mut nodes = self.fleet.subscribe_nodes().read(|list| list.nodes.clone());
         let (peers, now) = (&self.fleet.node().peers, self.fleet.store().clock().wall().as_millis());
         for ListedNode { info, unreachable_since, .. } in nodes.iter_mut().filter(|_| !is_current) {
             if let Some(silent_for) = peers.silent_for(&info.name) {

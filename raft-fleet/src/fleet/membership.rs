@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use checked_locks::Subscription;
 use futures_util::FutureExt;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -50,8 +51,16 @@ impl Fleet {
     /// reaches the returned receiver before this node acts on the change, and before [`Fleet::events`] reports it. To
     /// distribute your program's own work over the nodes, pass the list to [`place`](crate::place). Given the same
     /// list, all nodes compute the same placement.
+    ///
+    /// If you keep a borrow of the list for more than 250 ms, the node continues without waiting for you. All receivers
+    /// then get the new version when your borrow ends.
     pub fn watch_nodes(&self) -> watch::Receiver<Arc<NodeList>> {
-        self.node().view.watch_nodes()
+        self.node().view.nodes_for_users.subscribe()
+    }
+
+    /// Like [`Fleet::watch_nodes`], but the result gives copies of the list instead of borrows, so it never lags.
+    pub fn subscribe_nodes(&self) -> Subscription<Arc<NodeList>> {
+        self.node().view.subscribe_nodes()
     }
 
     /// Changes the attributes that all nodes can read in [`NodeInfo::attributes`](crate::info::NodeInfo::attributes).

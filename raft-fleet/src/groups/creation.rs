@@ -68,13 +68,13 @@ enum CreationOutcome {
 pub(crate) async fn found_groups(node: Arc<Node>) {
     let mut leads = node.cluster_role.leads.subscribe();
     let mut view = node.view.subscribe();
-    let mut before = view.borrow().clone();
+    let mut before = view.get();
     let mut busy: HashSet<String> = HashSet::new();
     let mut retries = Retries::default();
     let mut founding: JoinSet<(String, CreationOutcome)> = JoinSet::new();
     loop {
         leadership(&mut leads).await;
-        let cluster = view.borrow_and_update().clone();
+        let cluster = view.get_and_update();
         if !cluster.has_same_nodes(&before) {
             retries.clear();
         }
@@ -245,7 +245,7 @@ pub(crate) async fn initialize_groups(node: Arc<Node>) {
         node.running().await;
         while tasks.try_join_next().is_some() {}
         busy.retain(|_, task| !task.is_finished());
-        let cluster = view.borrow_and_update().clone();
+        let cluster = view.get_and_update();
         let mut seen = BTreeMap::new();
         let mut initializing = Vec::new();
         for (name, group) in cluster.new_groups() {

@@ -66,7 +66,7 @@ struct ReconcilerState {
 /// Reconciles the groups that this node leads. Runs for the lifetime of the node.
 pub(crate) async fn reconcile(node: Arc<Node>) {
     let mut view = node.view.subscribe();
-    let mut before = view.borrow_and_update().clone();
+    let mut before = view.get_and_update();
     let mut silent = node.peers.subscribe();
     let mut peers = node.endpoint.events();
     let mut reconciler = ReconcilerState::new(node.clone());
@@ -82,7 +82,7 @@ pub(crate) async fn reconcile(node: Arc<Node>) {
         tokio::select! {
             replicas = node.replicas.dirty.take() => reconciler.observe(replicas),
             Ok(()) = view.changed() => {
-                let after = view.borrow_and_update().clone();
+                let after = view.get_and_update();
                 // If the nodes are unchanged, check only the groups whose assigned nodes have changed. A new
                 // group is checked when it gets a leader.
                 if after.has_same_nodes(&before) {
@@ -93,7 +93,7 @@ pub(crate) async fn reconcile(node: Arc<Node>) {
                 before = after;
             }
             Ok(()) = silent.changed() => {
-                silent.borrow_and_update();
+                silent.mark_seen();
                 reconciler.schedule.all_due(Instant::now());
             }
             event = peers.recv() => match event {

@@ -46,13 +46,13 @@ pub(crate) async fn clean_up(node: Arc<Node>) {
     let mut doubted = BTreeSet::new();
     loop {
         node.running().await;
-        view.borrow_and_update();
+        view.mark_seen();
         let finished = clean_removed(&node).await;
         let next = if finished { next_check } else { next_check.min(jitter(TIMEOUT / 10)) };
         loop {
             tokio::select! {
                 Ok(()) = view.changed() => {
-                    let cluster = view.borrow_and_update().clone();
+                    let cluster = view.get_and_update();
                     let me = node.name.as_str();
                     let concerned = cluster.removed().any(|(_, removed)| removed.pending.contains(me));
                     if concerned { break; }

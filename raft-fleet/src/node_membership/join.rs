@@ -47,7 +47,7 @@ pub(crate) async fn join(node: &Node) -> Result<(), NodeFailure> {
     let mut stored_changes = node.state_file.subscribe();
     let (began, mut other_since) = (Instant::now(), None::<Instant>);
     loop {
-        stored_changes.borrow_and_update();
+        stored_changes.mark_seen();
         let state = node.state_file.get().bootstrap.clone();
         if let Some(cluster) = state.bound_to() {
             bind(node, cluster).await?;

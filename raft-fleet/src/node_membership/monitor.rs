@@ -57,8 +57,8 @@ pub(crate) async fn monitor(node: Arc<Node>) {
     loop {
         let led = leadership(&mut leads).await;
         let (mut seen, mut silent) = (Observations::default(), node.peers.subscribe());
-        while *node.cluster_role.leads.borrow() == Some(led) {
-            silent.borrow_and_update();
+        while node.cluster_role.leads.get() == Some(led) {
+            silent.mark_seen();
             check_nodes(&node, led, &mut seen).await;
             let _ = tokio::time::timeout(until_next_check(&node.peers, &seen), silent.changed()).await;
         }

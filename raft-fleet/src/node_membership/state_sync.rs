@@ -222,7 +222,7 @@ pub(crate) async fn apply_changes(node: &Arc<Node>) {
     let mut before = Arc::new(Cluster::default());
     let mut is_stored = true;
     loop {
-        let after = changes.borrow_and_update().clone();
+        let after = changes.get_and_update();
         update_peers(node, &before, &after);
         // If this write fails, retry it later. The cause may just be a full disk, which must not stop the node. If the
         // disk is broken, the store itself stops the node.

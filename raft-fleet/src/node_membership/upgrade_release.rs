@@ -34,7 +34,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) async fn manage_upgrade(node: Arc<Node>) {
     let mut changes = node.view.subscribe();
     loop {
-        let cluster = changes.borrow_and_update().clone();
+        let cluster = changes.get_and_update();
         node.profile.upgrade_state.apply_agreed(&Agreed::of(&cluster));
         if node.is_running()
             && let Ok(_guard) = node.profile.upgrade_state.request_lock.try_lock()
@@ -61,7 +61,7 @@ async fn do_due_work(node: &Node, cluster: &Cluster) -> Result<(), UpgradeRefuse
     }
     // Wait until all expected nodes are registered, because a missing node may run an older program.
     let is_complete = cluster.nodes().count() >= node.joining.awaited_nodes();
-    if node.cluster_role.leads.borrow().is_none() || !is_complete {
+    if node.cluster_role.leads.get().is_none() || !is_complete {
         return Ok(());
     }
     let Some(hosted) = node.replicas.of_group(CLUSTER_GROUP) else { return Ok(()) };

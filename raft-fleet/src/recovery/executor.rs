@@ -70,7 +70,7 @@ pub(crate) async fn run_recoveries(node: Arc<Node>) {
     let mut done_to = 0;
     loop {
         node.running().await;
-        let cluster = view.borrow_and_update().clone();
+        let cluster = view.get_and_update();
         let mut finished = true;
         for (name, group) in cluster.groups_since(done_to) {
             finished &= advance_incarnation(&node, name, group).await;

@@ -3,28 +3,35 @@
 
 use std::sync::Arc;
 
-use checked_locks::Mutex;
+use checked_locks::{Mirror, Mutex, Published, Subscription};
 use rafted_value::LogTime;
-use tokio::sync::watch;
 
 use crate::cluster::{Cluster, Delta, NodePhase, NodeRecord};
 use crate::info::{DrainProgress, ListedNode, NodeInfo, NodeList, NodeState};
 
 /// This process's copy of the cluster's state. Reading it only clones an `Arc`.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct View {
-    current: watch::Sender<Arc<Cluster>>,
+    current: Published<Arc<Cluster>>,
     /// The list of nodes, derived from the cluster's state. The list is updated before `current`, so it is never older
     /// than `current`.
-    nodes: watch::Sender<Arc<NodeList>>,
-    /// Orders the writers. A writer must never lock both channels at once, because users can borrow the list while they
-    /// call a method that reads `current`.
+    nodes: Published<Arc<NodeList>>,
+    pub(crate) nodes_for_users: Mirror<Arc<NodeList>>,
+    /// Orders the writers. A writer must never lock both values at once, because a reader of the list may call a method
+    /// that reads `current`.
     writing: Mutex<()>,
+}
+
+impl Default for View {
+    fn default() -> Self {
+        let (nodes, listed) = Published::channel(Arc::default());
+        Self { current: Published::default(), nodes, nodes_for_users: Mirror::new(listed), writing: Mutex::new(()) }
+    }
 }
 
 impl View {
     pub(crate) fn get(&self) -> Arc<Cluster> {
-        self.current.borrow().clone()
+        self.current.get()
     }
 
     /// Returns the nodes, converted to the public type [`NodeInfo`].
@@ -40,12 +47,12 @@ impl View {
     }
 
     /// Watches the list of nodes.
-    pub(crate) fn watch_nodes(&self) -> watch::Receiver<Arc<NodeList>> {
+    pub(crate) fn subscribe_nodes(&self) -> Subscription<Arc<NodeList>> {
         self.nodes.subscribe()
     }
 
     /// Watches the copy.
-    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<Cluster>> {
+    pub(crate) fn subscribe(&self) -> Subscription<Arc<Cluster>> {
         self.current.subscribe()
     }
 
@@ -81,7 +88,7 @@ impl View {
 
     fn list_nodes(&self, cluster: &Cluster) {
         let revision = cluster.nodes_changed_at();
-        self.nodes.send_if_modified(|list| {
+        let has_changed = self.nodes.send_if_modified(|list| {
             if list.revision == revision {
                 return false;
             }
@@ -94,6 +101,9 @@ impl View {
             *list = Arc::new(NodeList { revision, nodes: nodes.collect() });
             true
         });
+        if has_changed {
+            self.nodes_for_users.update();
+        }
     }
 
     /// Waits until this copy includes all changes up to the log index `index`.
@@ -106,7 +116,7 @@ impl View {
         let mut changes = self.subscribe();
         loop {
             // Unlock the channel first, so that `check` may read the copy, too.
-            let cluster = changes.borrow_and_update().clone();
+            let cluster = changes.get_and_update();
             if let Some(found) = check(&cluster) {
                 return found;
             }
@@ -155,10 +165,36 @@ mod tests {
     use crate::cluster::Command;
     use crate::cluster::tests::cluster_of;
 
+    fn one_node() -> Delta {
+        let mut cluster = cluster_of(&[(true, "")]);
+        let command = Command::SetReachable { node: "n1".into(), node_id: 1, reachable: false };
+        cluster.command_in(&Context::new(LogTime::from_millis(100), 100, None), command);
+        cluster.delta(0).unwrap()
+    }
+
+    /// In tests, the locks abort the process if the writer takes them in the opposite order.
+    #[test]
+    fn a_reader_of_the_nodes_can_read_the_state() {
+        let view = View::default();
+        view.apply(one_node());
+        assert_eq!(view.subscribe_nodes().read(|list| (list.nodes.len(), view.get().nodes().count())), (1, 1));
+    }
+
+    #[test]
+    fn a_guard_of_a_user_does_not_block_the_writer() {
+        let view = View::default();
+        let nodes = view.nodes_for_users.subscribe();
+        let before = nodes.borrow();
+        view.apply(one_node());
+        assert_eq!((before.nodes.len(), view.nodes().len()), (0, 1));
+    }
+
     #[test]
     fn a_thread_that_borrows_the_nodes_can_read_the_state_while_nodes_change() {
         const LAST_INDEX: u64 = 2_000;
-        let (view, (done, ended)) = (Arc::new(View::default()), mpsc::channel());
+        let mut view = View::default();
+        view.nodes_for_users.max_wait = Duration::from_secs(60);
+        let (view, (done, ended)) = (Arc::new(view), mpsc::channel());
         let written = view.clone();
         thread::spawn(move || {
             let mut cluster = cluster_of(&[(true, "")]);
@@ -169,7 +205,7 @@ mod tests {
             }
         });
         thread::spawn(move || {
-            let (nodes, mut seen) = (view.watch_nodes(), 0);
+            let (nodes, mut seen) = (view.nodes_for_users.subscribe(), 0);
             while seen < LAST_INDEX {
                 let list = nodes.borrow();
                 thread::yield_now();

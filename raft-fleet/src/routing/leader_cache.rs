@@ -4,8 +4,7 @@
 
 use std::collections::HashMap;
 
-use checked_locks::RwLock;
-use tokio::sync::watch;
+use checked_locks::{Published, RwLock, Subscription};
 
 use crate::messages::Led;
 
@@ -30,12 +29,12 @@ pub(crate) struct LeaderHint {
 pub(crate) struct Leaders {
     cached: RwLock<HashMap<String, LeaderHint>>,
     /// Notifies subscribers when a leader has changed.
-    changes: watch::Sender<()>,
+    changes: Published<()>,
 }
 
 impl Leaders {
     /// Returns a receiver that is notified whenever a leader may have changed.
-    pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
+    pub(crate) fn subscribe(&self) -> Subscription<()> {
         self.changes.subscribe()
     }
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use batched_comm::{Endpoint, PeerEvent, PeerState};
-use checked_locks::RwLock;
-use tokio::sync::{broadcast, watch};
+use checked_locks::{Published, RwLock, Subscription};
+use tokio::sync::broadcast;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::routing::cluster_view::View;
@@ -24,7 +24,7 @@ const MAX_REMOVED: usize = 1_024;
 /// The silent nodes. A node that has never connected is included only after [`CONNECT_TIMEOUT`].
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
-    silent: watch::Sender<Arc<HashSet<String>>>,
+    silent: Published<Arc<HashSet<String>>>,
     /// When each node fell silent.
     since: RwLock<HashMap<String, Instant>>,
     met: RwLock<Met>,
@@ -43,7 +43,7 @@ struct Met {
 
 impl Peers {
     pub(crate) fn is_silent(&self, node: &str) -> bool {
-        self.silent.borrow().contains(node)
+        self.silent.read(|silent| silent.contains(node))
     }
 
     /// Returns how long the node has been continuously silent.
@@ -85,14 +85,14 @@ impl Peers {
     }
 
     /// Watches the set of silent nodes.
-    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<HashSet<String>>> {
+    pub(crate) fn subscribe(&self) -> Subscription<Arc<HashSet<String>>> {
         self.silent.subscribe()
     }
 
     /// Waits until the node is silent.
     pub(crate) async fn wait_silent(&self, node: &str) {
         // The wait cannot fail, because the sender is a field of `self`.
-        drop(self.subscribe().wait_for(|silent| silent.contains(node)).await);
+        let _ = self.subscribe().wait_for(|silent| silent.contains(node)).await;
     }
 
     /// Waits until every other node of the cluster has been connected or marked as silent. The wait has a timeout,
@@ -228,7 +228,7 @@ mod tests {
 
     fn remembered(peers: &Peers) -> (usize, usize, usize) {
         let met = peers.met.read();
-        (met.nodes.len(), met.removed.len(), peers.silent.borrow().len())
+        (met.nodes.len(), met.removed.len(), peers.silent.get().len())
     }
 
     #[test]
@@ -277,7 +277,7 @@ mod tests {
         peers.set("is there", false);
         let mut check = |nodes: &[&str], at: u64| {
             peers.mark_overdue(&mut awaited, nodes.iter().copied(), start + Duration::from_secs(at));
-            let mut silent: Vec<_> = peers.silent.borrow().iter().cloned().collect();
+            let mut silent: Vec<_> = peers.silent.get().iter().cloned().collect();
             silent.sort();
             silent
         };

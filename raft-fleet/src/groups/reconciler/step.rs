@@ -173,7 +173,7 @@ pub(super) fn is_urgent(node: &Node, id: ReplicaId) -> bool {
 
 /// Whether one of the cluster group's initial members has not registered yet, and may still register.
 fn is_being_founded(node: &Node, view: &Cluster, members: &Members) -> bool {
-    let led_since = node.cluster_role.leads.borrow().map(|leadership| leadership.since);
+    let led_since = node.cluster_role.leads.get().map(|leadership| leadership.since);
     if led_since.is_none_or(|since| since.elapsed() > node.config.purge_after()) {
         return false;
     }
