@@ -8,8 +8,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use checked_locks::{AtomicBool, AtomicU64, Mutex};
-use tokio::sync::watch;
+use checked_locks::{AtomicBool, AtomicU64, Mutex, Published};
 use tokio::time::{Instant, timeout};
 
 use crate::config::MAX_WAIT;
@@ -72,7 +71,7 @@ pub(crate) trait ShutdownTarget: Send + Sync {
 
 /// The attached inboxes, by their numbers. Each one is read by a loop in one of the application's own tasks.
 #[derive(Default)]
-pub(crate) struct Sessions(watch::Sender<HashMap<u64, Arc<dyn Session>>>);
+pub(crate) struct Sessions(Published<HashMap<u64, Arc<dyn Session>>>);
 
 pub(crate) trait Session: Send + Sync {
     /// Asks the loop that reads this inbox to end.
@@ -91,7 +90,7 @@ impl Sessions {
 
     /// Asks the loops of all attached inboxes to end, and waits until they have ended.
     async fn end(&self) {
-        let open: Vec<_> = self.0.borrow().values().cloned().collect();
+        let open: Vec<_> = self.0.read(|open| open.values().cloned().collect());
         open.iter().for_each(|session| session.end());
         drop(open);
         let _ = self.0.subscribe().wait_for(HashMap::is_empty).await;

@@ -75,7 +75,7 @@ impl<W: Worker> RegistryNode<W> {
         let Some(fleet) = self.fleet.upgrade().filter(|_| !self.is_retracted.swap(true, Ordering::SeqCst)) else {
             return;
         };
-        let revision = self.listed.borrow().revision.to_string();
+        let revision = self.listed.get().revision.to_string();
         let changes = [(self.attribute(), None), (self.ended_attribute(), Some(&*revision))];
         let _ = fleet.set_attributes(changes.iter().map(|(key, value)| (&**key, *value))).await;
     }

@@ -103,7 +103,7 @@ impl<W: MovableWorker> Registered<W> {
     /// Fetches the next page from each node whose page is used up. Returns `false` if no nodes are known, or if a node
     /// has not sent its page. Such a node either did not answer, or is no longer responsible for its names.
     async fn has_all_pages(&mut self, until: Instant) -> Result<bool, NameError> {
-        let view = self.registry.view.borrow().clone();
+        let view = self.registry.view.get();
         if self.view.as_ref().map(Arc::as_ptr) != view.as_ref().map(Arc::as_ptr) {
             let nodes = view.iter().flat_map(|view| view.reachable().filter(|node| view.serves(*node)));
             self.pages = nodes.map(|node| Page { node, names: VecDeque::new(), has_more: true }).collect();

@@ -317,14 +317,14 @@ async fn agree<W: MovableWorker>(registry: &RegistryNode<W>, name: &str) -> Resu
     if timeout(AGREEMENT_TIMEOUT, agreed).await.is_ok() {
         return Ok(());
     }
-    let Some((node, there)) = registry.contradiction(&registry.listed.borrow()) else { return Ok(()) };
+    let Some((node, there)) = registry.contradiction(&registry.listed.get()) else { return Ok(()) };
     let (name, here) = (name.to_owned(), registry.settings.definition.clone());
     Err(RegistryError::Contradiction { name, here, there, node })
 }
 
 /// Returns an error if another node of the registry refuses the types of this node's worker.
 async fn compare_types<W: MovableWorker>(registry: &Arc<RegistryNode<W>>) -> Result<(), RegistryError> {
-    let list = registry.listed.borrow().clone();
+    let list = registry.listed.get();
     let mut calls = JoinSet::new();
     for listed in list.nodes.iter() {
         // A draining node counts, because its workers may move here.
@@ -350,13 +350,12 @@ async fn compare_types<W: MovableWorker>(registry: &Arc<RegistryNode<W>>) -> Res
 
 /// Returns how many times this node has been started, according to the cluster's list of nodes.
 async fn own_boot(fleet: &Fleet) -> u64 {
-    let mut nodes = fleet.watch_nodes();
+    let mut nodes = fleet.subscribe_nodes();
     let own = |list: &Arc<NodeList>| {
         let node = list.get(fleet.name().as_str())?;
         (node.instance == fleet.endpoint().instance()).then_some(node.info.boot)
     };
-    let listed = nodes.wait_for(|list| own(list).is_some()).await;
-    listed.ok().and_then(|list| own(&list)).unwrap_or(0)
+    nodes.wait_for_some(own).await.unwrap_or(0)
 }
 
 impl<W: MovableWorker> IntoFuture for RegistryBuilder<W> {

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use checked_locks::{AtomicBool, Mutex};
+use checked_locks::{AtomicBool, Mutex, Published, Subscription};
 use raft_fleet::batched_comm::formats::Format;
 use raft_fleet::batched_comm::{
     Address, CallError, Endpoint, MailboxName, NodeName, PeerState, PeersWatch, Request, Wire, encode,
@@ -19,7 +19,7 @@ use raft_fleet::batched_comm::{
 use raft_fleet::info::{NodeList, NodeState};
 use raft_fleet::rafted_value::Clock;
 use raft_fleet::{Fleet, WeakFleet};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::messages::{DirectoryAnswer, DirectoryCall, MessageByName, MessageOutcome};
@@ -97,7 +97,7 @@ pub(crate) struct RegistryNode<W: Worker> {
     /// This is a weak reference, because using names must not keep the fleet alive.
     pub(super) fleet: WeakFleet,
     pub(super) endpoint: Endpoint,
-    pub(super) listed: watch::Receiver<Arc<NodeList>>,
+    pub(super) listed: Subscription<Arc<NodeList>>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) context: Arc<Context>,
     /// The name of the registry.
@@ -121,7 +121,7 @@ pub(crate) struct RegistryNode<W: Worker> {
     peers: PeersWatch,
     pub(super) inputs: mpsc::UnboundedSender<Input<W>>,
     /// The current view of the cluster's nodes, which determines the registrar of each name.
-    pub(super) view: watch::Sender<Option<Arc<View>>>,
+    pub(super) view: Published<Option<Arc<View>>>,
     pub(super) nodes: Mutex<BTreeMap<ProcessId, (NodeName, u64)>>,
     pub(super) hosting: Hosting,
     workers: Mutex<ByRun<HostedRun<W>>>,
@@ -164,7 +164,7 @@ impl<W: Worker> RegistryNode<W> {
         Self {
             fleet: fleet.downgrade(),
             endpoint: fleet.endpoint().clone(),
-            listed: fleet.watch_nodes(),
+            listed: fleet.subscribe_nodes(),
             clock: fleet.store().clock().clone(),
             context: context.clone(),
             name: name.into(),
@@ -179,7 +179,7 @@ impl<W: Worker> RegistryNode<W> {
             lease_deadline: Mutex::default(),
             peers: fleet.endpoint().watch_peers(),
             inputs,
-            view: watch::Sender::new(None),
+            view: Published::new(None),
             nodes: Mutex::default(),
             hosting,
             workers: Mutex::default(),
@@ -218,7 +218,7 @@ impl<W: Worker> RegistryNode<W> {
     /// Sends a call to the name's registrar. Retries if the call certainly had no effect.
     pub(super) async fn ask(&self, name: &str, call: Call, until: Instant) -> Result<Answer, NoAnswer> {
         loop {
-            let registrar = self.view.borrow().as_ref().and_then(|view| view.registrar(Slot::of(name)));
+            let registrar = self.view.read(|view| view.as_ref()?.registrar(Slot::of(name)));
             if let Some(registrar) = registrar
                 && let Some(answer) = self.ask_node(registrar, &call, until).await?
                 && !matches!(answer, Answer::Elsewhere { .. } | Answer::CutOff)
@@ -372,7 +372,7 @@ impl<W: Worker> RegistryNode<W> {
         let has_left = matches!(ending, StopReason::Moved | StopReason::LeaseLost)
             || (is_shut_down && matches!(ending, StopReason::Stopped | StopReason::CutOff));
         let again = !is_ordered && has_left;
-        let registrar = self.view.borrow().as_ref().and_then(|view| view.registrar(Slot::of(name)));
+        let registrar = self.view.read(|view| view.as_ref()?.registrar(Slot::of(name)));
         if again && is_shut_down && registrar == Some(self.here) {
             // Do not report the end, because this node is the registrar and would restart the worker here. After this
             // node has left, the next registrar will start the worker.
@@ -432,7 +432,7 @@ impl<W: Worker> RegistryNode<W> {
     }
 
     fn is_draining(&self) -> bool {
-        let nodes = self.listed.borrow();
+        let nodes = self.listed.get();
         nodes.get(self.endpoint.name().as_str()).is_some_and(|node| node.info.state == NodeState::Draining)
     }
 
@@ -444,7 +444,7 @@ impl<W: Worker> RegistryNode<W> {
         // Ask the directory which nodes are reachable, because the cluster may be unable to update its list of nodes.
         let is_reachable = |process| this.directory.lock().nodes.reaches(process);
         let is_other = |m: &Participant| m.serves && m.process != this.here && is_reachable(m.process);
-        let listed = || this.list(&nodes.borrow());
+        let listed = || this.list(&nodes.get());
         let has_others = || listed().members.iter().any(is_other);
         let is_drained = this.is_draining();
         if this.inputs.is_closed() || !has_others() {

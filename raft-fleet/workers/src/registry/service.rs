@@ -164,7 +164,7 @@ impl<W: MovableWorker> Service<W> {
                     if changed.is_err() {
                         return;
                     }
-                    let list = self.registry.list(&nodes.borrow_and_update());
+                    let list = self.registry.list(&nodes.get_and_update());
                     self.events.push_back(Event::List(Arc::new(list)));
                 }
                 _ = ticks.tick() => {
@@ -229,7 +229,7 @@ impl<W: MovableWorker> Service<W> {
             registry.is_cut_off.store(false, Ordering::Relaxed);
         }
         let view = directory.nodes.view();
-        let is_new = registry.view.borrow().as_ref().map(Arc::as_ptr) != view.map(Arc::as_ptr);
+        let is_new = registry.view.read(|known| known.as_ref().map(Arc::as_ptr)) != view.map(Arc::as_ptr);
         if is_new {
             registry.view.send_replace(view.cloned());
         }
@@ -404,7 +404,7 @@ async fn read_periodically<W: Worker>(registry: Arc<RegistryNode<W>>, began: Dur
             None => return,
         };
         if knows_all {
-            let list = registry.list(&registry.listed.borrow());
+            let list = registry.list(&registry.listed.get());
             registry.notify(Event::List(Arc::new(list)));
             registry.notify(Event::Read { begun });
         }

@@ -137,7 +137,7 @@ impl FleetWorkersBuilder {
         let names = (groups.name().clone(), reports.name().clone());
         let kinds = kinds.into_iter().map(|(name, (_, kind))| (name, kind)).collect();
         let undelivered_queue = builder.0.undelivered_queue.clone();
-        let net = Net::new(fleet.endpoint().clone(), names, fleet.watch_nodes(), kinds, undelivered_queue);
+        let net = Net::new(fleet.endpoint().clone(), names, fleet.subscribe_nodes(), kinds, undelivered_queue);
         let net = Arc::new(net);
         let builder = reaches.into_iter().fold(builder, |builder, reach| reach(builder, &net));
         let workers = builder.resource(Tasks::default()).start();

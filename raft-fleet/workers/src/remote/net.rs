@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use checked_locks::Mutex;
+use checked_locks::{Mutex, Subscription};
 use raft_fleet::batched_comm::{
     Address, CallError, Endpoint, Incoming, Mailbox, MailboxName, Message, NodeName, PeerState, Request,
 };
 use raft_fleet::info::{ListedNode, NodeList, NodeState};
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -43,7 +43,7 @@ pub(crate) struct Net {
     groups_mailbox: MailboxName,
     reports_mailbox: MailboxName,
     kinds: BTreeMap<String, Arc<dyn Kind>>,
-    nodes: watch::Receiver<Arc<NodeList>>,
+    nodes: Subscription<Arc<NodeList>>,
     known_groups: Mutex<BTreeMap<GroupId, Arc<GroupNodes>>>,
     /// The nodes that have reported their groups, each with the instance ID of its process.
     instances: Mutex<BTreeMap<NodeName, u64>>,
@@ -70,7 +70,7 @@ impl Net {
     pub(crate) fn new(
         endpoint: Endpoint,
         (groups_mailbox, reports_mailbox): (MailboxName, MailboxName),
-        nodes: watch::Receiver<Arc<NodeList>>,
+        nodes: Subscription<Arc<NodeList>>,
         kinds: BTreeMap<String, Arc<dyn Kind>>,
         undelivered_queue: Arc<UndeliveredQueue>,
     ) -> Self {
@@ -109,7 +109,7 @@ impl Net {
     /// Returns the other nodes that the cluster lists as reachable. Any of them may have group members that it has not
     /// reported yet.
     pub(crate) fn possible_hosts(&self) -> Vec<Arc<Host>> {
-        let list = self.nodes.borrow().clone();
+        let list = self.nodes.get();
         let others = list.nodes.iter().filter(|node| {
             let is_there = node.unreachable_since.is_none() && node.info.state != NodeState::Dead;
             is_there && node.info.name != self.endpoint.name().as_str()
@@ -160,7 +160,7 @@ impl Net {
     }
 
     fn own_state(&self) -> Option<NodeState> {
-        self.nodes.borrow().get(self.endpoint.name().as_str()).map(|node| node.info.state)
+        self.nodes.get().get(self.endpoint.name().as_str()).map(|node| node.info.state)
     }
 
     fn leaves(&self) -> bool {
