@@ -11,13 +11,13 @@ pub(crate) mod keyspace;
 use std::sync::Arc;
 use std::time::Duration;
 
-use checked_locks::Mutex;
+use checked_locks::{Mutex, Published};
 use futures_util::stream::{self, StreamExt};
 use raft_fleet::info::LedGroup;
 use raft_fleet::{Fleet, FleetBuilder, FleetError, supervise};
 use rafted_value::error::{NotHappened, UnknownOutcome};
 use rafted_value::routing::BoxFuture;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -50,7 +50,7 @@ pub struct Kv {
     types: KeyedTypes,
     dispatcher: Arc<Dispatcher>,
     wakeup: Arc<Notify>,
-    value_tick: watch::Sender<Duration>,
+    value_tick: Published<Duration>,
     /// Whether [`Kv::open`] has started the node.
     owns_fleet: bool,
     tasks: Arc<Mutex<JoinSet<()>>>,
@@ -134,7 +134,7 @@ impl Kv {
         let following = (fleet.clone(), dispatcher.clone());
         supervise(&mut tasks, node, "follower", &following, |(fleet, dispatcher)| follow(fleet, dispatcher));
         supervise(&mut tasks, node, "announcer", &fleet, announce);
-        let value_tick = watch::Sender::new(MAX_TICK);
+        let value_tick = Published::new(MAX_TICK);
         let ticker = Ticker {
             fleet: fleet.clone(),
             types: types.clone(),

@@ -7,9 +7,10 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use checked_locks::Subscription;
 use raft_fleet::Fleet;
 use rafted_value::routing::BoxFuture;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::blocking::{BeingRead, run_blocking};
@@ -31,7 +32,7 @@ pub(crate) struct Ticker {
     /// An additional tick interval, set by `Kv::follow_ticks`. The ticker checks for due timeouts at each multiple of
     /// this interval, as well as at each multiple of `MAX_TICK`. This is for value types that measure time in fixed
     /// steps, such as 100 ms.
-    pub(crate) value_tick: watch::Receiver<Duration>,
+    pub(crate) value_tick: Subscription<Duration>,
 }
 
 /// The name of a shard's group, and a future that runs the shard's due timeouts.
@@ -45,7 +46,7 @@ impl Ticker {
         let (mut busy, mut running, mut searches) = (HashSet::new(), JoinSet::new(), JoinSet::new());
         loop {
             let now = self.fleet.store().clock().wall().as_millis();
-            let next_tick = tokio::time::sleep(until_next_tick(now, *self.value_tick.borrow()));
+            let next_tick = tokio::time::sleep(until_next_tick(now, self.value_tick.get()));
             tokio::pin!(next_tick);
             loop {
                 tokio::select! {

@@ -160,7 +160,7 @@ impl LoadReporter {
     fn sample_keyspace(&self, keyed: &dyn KeyedType, route: &Route, loads: &ShardLoads) -> Vec<ShardReport> {
         let (mut found, allowed) = (Vec::new(), AllowedMoves::new(route.shards.len(), &route.policy));
         let ranges: Vec<HashRange> = route.shards.iter().map(|shard| shard.range).collect();
-        let nodes = eligible_nodes(&self.fleet.watch_nodes().borrow()).count();
+        let nodes = eligible_nodes(&self.fleet.subscribe_nodes().get()).count();
         for (shard, demand) in
             route.shards.iter().zip(demands(&route.policy, &ranges, nodes, self.replicas(&route.policy)))
         {

@@ -4,9 +4,9 @@ use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::{Arc, Weak};
 
-use checked_locks::Mutex;
+use checked_locks::{Mutex, Subscription};
 use imbl::OrdMap;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 
 use super::subscribers::{Mailbox, Subscribers};
@@ -29,7 +29,7 @@ pub(crate) type Versions = OrdMap<Arc<str>, (KeyHash, u64)>;
 /// The copy of the keys with one prefix. Its task ends with the last watch.
 #[derive(Debug)]
 pub(crate) struct PrefixCopy {
-    pub(crate) state: watch::Receiver<CopyState>,
+    pub(crate) state: Subscription<CopyState>,
     pub(crate) mailbox: Arc<Mailbox>,
     pub(crate) task: AbortHandle,
 }

@@ -13,12 +13,12 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
+use checked_locks::Published;
 use futures_util::stream::FuturesUnordered;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt as _, StreamExt as _};
 use imbl::ordmap::DiffItem;
 use itertools::{EitherOrBoth, Itertools as _};
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Keyspace;
@@ -55,7 +55,7 @@ pub struct PrefixWatch<K> {
 
 /// A watch's progress in reading the copy.
 struct Reader {
-    state: watch::Receiver<CopyState>,
+    state: checked_locks::Subscription<CopyState>,
     stage: Stage,
     /// The keys as the caller knows them once it has taken all pending changes.
     known: Versions,
@@ -157,11 +157,11 @@ impl<K: KeyedValue> Keyspace<K> {
         let id = self.route(TimeLimit::new(UNREACHABLE_AFTER)).await?.id;
         let copy = self.dispatcher.watches.prefixes.get((id, prefix.clone()), || {
             let subscription = self.subscribe_to(Interest::Prefix(prefix.clone()));
-            let (mailbox, (publish, state)) = (subscription.mailbox.clone(), watch::channel(CopyState::default()));
+            let (mailbox, (publish, state)) = (subscription.mailbox.clone(), Published::channel(CopyState::default()));
             let task = CopyTask { keyspace: self.clone(), id, prefix: prefix.clone() };
             PrefixCopy { state, mailbox, task: tokio::spawn(task.run(subscription, publish)).abort_handle() }
         });
-        let (state, failures) = (copy.state.clone(), copy.state.borrow().failures);
+        let (state, failures) = (copy.state.clone(), copy.state.read(|state| state.failures));
         let stage = Stage::Joining { recheck: copy.mailbox.recheck() };
         Ok(Reader { state, stage, known: Versions::new(), changes: VecDeque::new(), failures, _copy: copy })
     }
@@ -232,11 +232,10 @@ impl Reader {
 
     /// Takes over the current state of the copy.
     fn catch_up(&mut self) -> Result<(), KvError> {
-        let (versions, rechecked, failure) = {
-            let state = self.state.borrow_and_update();
+        let (versions, rechecked, failure) = self.state.read_and_update(|state| {
             let is_new = std::mem::replace(&mut self.failures, state.failures) != state.failures;
             (state.versions.clone(), state.rechecked, state.error.clone().filter(|_| is_new))
-        };
+        });
         match self.stage {
             Stage::Joining { recheck } if rechecked < recheck => {}
             Stage::Joining { .. } => self.compare_with(versions, true),
@@ -267,7 +266,7 @@ impl Reader {
 }
 
 impl<K: KeyedValue> CopyTask<K> {
-    async fn run(self, subscription: Subscription<K>, publish: watch::Sender<CopyState>) {
+    async fn run(self, subscription: Subscription<K>, publish: Published<CopyState>) {
         let (mut versions, mut failing_since) = (Versions::new(), None);
         loop {
             let error = match subscription.changed().await {
