@@ -88,8 +88,8 @@ pub use crate::{
     routing::admission::Permit,
     rows::{RowChanges, RowWrite, batch::RowBatch, staged_value},
     shard::{
-        Accounts, CellStats, IndexReader, KeyAnswer, KeyCount, MAX_PROGRAMS_PER_KEY, MAX_SCANNED_ANSWER_BYTES, PROGRAM,
-        Phase, Position, Remembered, SavedReply, ShardActivity, TEXT, Tally, Tenure, Ticked, VersionPage, VersionScan,
+        Accounts, IndexReader, KeyAnswer, KeyCount, MAX_PROGRAMS_PER_KEY, MAX_SCANNED_ANSWER_BYTES, PROGRAM, Phase,
+        Position, Remembered, SavedReply, ShardActivity, TEXT, Tally, Tenure, Ticked, VersionPage, VersionScan,
         VersionedKey, keeps_counters, saved_parents,
     },
     types::led_shard::LedShard,

@@ -133,12 +133,11 @@ impl<K: KeyedValue> ShardReader<'_, K> {
         let (range, environment) = (self.range, self.environment);
         // Begin with a replica that knows all names, if there is one.
         let knows_all = self.find(|replica| {
-            Ok(!replica.observer.has_missed_keys
-                && replica.value.salvage_names(range, &replica.observer, |_| Ok(()))?)
+            Ok(!replica.observer.has_missed_keys && replica.observer.names(&replica.value, range, |_| Ok(()))?)
         })?;
         self.replicas.swap(0, knows_all.unwrap_or(0));
         let (first, mut unreadable) = (&self.replicas[0], Vec::new());
-        first.value.salvage_names(range, &first.observer, |key| {
+        first.observer.names(&first.value, range, |key| {
             if is_wanted(KeyHash::of(key)) && !read_key(first, environment, key, visitor)? {
                 unreadable.push(key.to_owned());
             }
@@ -157,7 +156,7 @@ impl<K: KeyedValue> ShardReader<'_, K> {
         // A record must not confirm a command whose result is lost.
         let wanted = (range, |hash| is_wanted(hash) && !lost.contains(&hash));
         let has_all_requests = self.find(|replica| {
-            replica.value.salvage_requests(wanted, (&replica.observer, replica.log_time), |page| visitor.requests(page))
+            replica.observer.requests((&replica.value, replica.log_time), wanted, |page| visitor.requests(page))
         })?;
         if has_all_requests.is_none() {
             add_loss("idempotency keys may be missing, so a retried request may run again");
@@ -188,7 +187,7 @@ fn read_key<K: KeyedValue>(
     visitor: &mut dyn Visitor<K>,
 ) -> io::Result<bool> {
     let context = Context::new(*log_time, 0, environment.as_deref()).with_table(shard.table(), 0);
-    match shard.salvage_key(&context, observer, key) {
+    match observer.key(shard, &context, key) {
         KeyRemains::Whole(value) => {
             let was_complete = take_incomplete_reads(shard.table()).is_empty();
             visitor.key(&context, key, value)?;

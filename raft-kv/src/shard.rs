@@ -99,7 +99,9 @@ use self::load::QueryLoads;
 pub(crate) use self::moves::Moved;
 use self::moves::{Moves, Tracker};
 use self::parking::{KeyReader, Parker, Parking};
+use self::prefetching::Prefetcher;
 use self::prefix_scan::PageCells;
+use self::queries::{owners_of, require_page_permit};
 use self::requests::{ReceiptRows, RequestWriter};
 use self::row_store::RowStore;
 use self::rules::SHARED_ENTRIES_SINCE;
@@ -111,7 +113,6 @@ use crate::keyed_value::KeyedValue;
 pub use self::activity::ShardActivity;
 pub(crate) use self::backup_messages::{Entry, Import, Imported, SaveCursor, SavePlace, SavedPage};
 pub use self::backup_messages::{VersionPage, VersionScan, VersionedKey};
-pub use self::cells::CellStats;
 pub(crate) use self::checkpoints::MAX_PAUSE;
 pub(crate) use self::commit::KeyTransition;
 pub use self::history_messages::{HistoryAnswer, HistoryQuery, KeepHistory};
@@ -273,14 +274,15 @@ impl<K: KeyedValue> Value for Shard<K> {
             }
             ShardCommand::Run(run) => self.run(context, run),
             ShardCommand::Tick { limit } => {
-                Ok(ShardReply::Ticked(self.tick(context, |shard| shard.due_keys(now, 0, limit))))
+                let due = |shard: &Self| timeouts::due_keys(&shard.keys(), now, (0, &Default::default()), limit);
+                Ok(ShardReply::Ticked(self.tick(context, due)))
             }
             ShardCommand::Timeouts { keys, more } => Ok(ShardReply::Ticked(self.tick(context, |_| (keys, more)))),
             ShardCommand::RemovePrefix { prefix, limit } => self.remove_prefix(context, &prefix, limit),
             ShardCommand::ForgetClient { key, client, after } => self.forget_client(now, &key, &client, after),
             ShardCommand::StageRows(page) => self.stage_rows(context, &page),
             ShardCommand::RestoreRequests(page) => self.restore_requests(context, &page),
-            ShardCommand::Import(page) => self.import(context, &page),
+            ShardCommand::Import(page) => importing::import(self, context, &page),
             ShardCommand::KeepHistory(rule) => self.keep_history(now, &rule),
             ShardCommand::IndexGroup(asked) => self.index_group(now, &asked),
             ShardCommand::SetTerms(keys) => Ok(ShardReply::TermsSet(self.set_terms(now, keys))),
@@ -304,14 +306,13 @@ impl<K: KeyedValue> Value for Shard<K> {
     fn long_query(&self, context: &Context<'_>, query: &Self::Query) -> Option<LongQuery<Self::Answer>> {
         let ShardQuery::ScanPrefix(scan) = query else { return None };
         let (cells, scan) = (PageCells::new(context, &self.keys(), scan).ok()?, scan.clone());
-        Self::require_page_permit(context, Self::owners_of(&scan.prefix), &scan.query);
+        require_page_permit::<K>(context, owners_of::<K>(&scan.prefix), &scan.query);
         Some(Box::new(move |context| cells.answer(context, &scan)))
     }
 
     fn table_query(&self, context: &Context<'_>, query: Self::Query) -> Result<LongQuery<Self::Answer>, Self::Query> {
         let later: Result<LongQuery<Self::Answer>, _> = match query {
             ShardQuery::AtCheckpoint(query) => Ok(self.read_checkpoint_later(context, *query)),
-            ShardQuery::History(query) => self.find_changed_later(&query).ok_or(ShardQuery::History(query)),
             query => self.get_later(context, query),
         };
         later.or_else(|query| self.answer_later(context, query))
@@ -334,7 +335,8 @@ impl<K: KeyedValue> Value for Shard<K> {
     }
 
     fn prefetch(&self, context: &Context<'_>, command: Self::Command) -> Vec<Box<dyn FnOnce() + Send>> {
-        self.fetches(context.query_time(), command)
+        Prefetcher { keys: self.keys(), indexes: &self.indexes, receipts: &self.receipts }
+            .fetches(context.query_time(), command)
     }
 
     fn decider() -> Option<Box<dyn Decider<Self>>> {
@@ -414,11 +416,6 @@ impl<K: KeyedValue> Shard<K> {
     /// the time since the last call. Only the leader calls this method.
     pub(crate) fn update_load_inputs(&self, context: &Context<'_>, missing_query_load: u32, passed: Duration) {
         self.queries.update(missing_query_load, context.log_time(), passed);
-    }
-
-    /// Returns the size and load of each cell in the order of their hashes, as far as this replica knows.
-    pub fn cell_stats(&self, now: LogTime) -> Vec<CellStats> {
-        self.cells.stats(self.queries.now(now))
     }
 
     /// Returns the hash range that the shard serves now, which excludes a frozen range.

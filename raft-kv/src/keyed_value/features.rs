@@ -26,8 +26,8 @@ pub trait Expiry<K> {
 pub trait History<K> {
     /// Returns the entry for one change. `None` means that the key has no value. The bytes are never converted.
     ///
-    /// Every replica calls this function, even with [`KeyedValue::RUNS_ON_LEADER`]. If it panics, the change still takes
-    /// effect. The entry is then empty, and the node logs an error.
+    /// Every replica calls this function, even with [`KeyedValue::RUNS_ON_LEADER`]. If it panics, the change still
+    /// takes effect. The entry is then empty, and the node logs an error.
     fn entry(&self, context: &Context<'_>, key: &str, before: Option<&K>, after: Option<&K>) -> Vec<u8>;
 }
 

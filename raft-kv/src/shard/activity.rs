@@ -6,6 +6,7 @@ use rafted_value::LogTime;
 
 use super::load::per_second;
 use super::moves::{Phase, ShardId};
+use super::parking::KeyReader;
 use super::{KeyedValue, Shard};
 use crate::hash::{HashRange, KeyHash};
 
@@ -44,7 +45,7 @@ impl<K: KeyedValue> Shard<K> {
         let cells = self.cells.stats(now);
         let mut busiest: Vec<(KeyHash, u64)> = cells.iter().filter_map(|cell| cell.hot).collect();
         busiest.sort_unstable_by_key(|&(hash, load)| (std::cmp::Reverse(load), hash));
-        let named = |(hash, load)| Some((self.key_of(hash)?, per_second(load, now)));
+        let named = |(hash, load)| Some((key_of(&self.keys(), hash)?, per_second(load, now)));
         let phase = self.moves.ownership().phase().clone();
         let moving_keys = match &phase {
             Phase::Sending { transfer, .. } | Phase::Frozen { transfer, .. } => {
@@ -65,10 +66,10 @@ impl<K: KeyedValue> Shard<K> {
             hot: busiest.into_iter().filter_map(named).take(hot).collect(),
         }
     }
+}
 
-    /// Returns a key with this hash that has a value.
-    fn key_of(&self, hash: KeyHash) -> Option<String> {
-        let found = self.keys().walk(HashRange::new(hash, hash)?, None, MAX_KEYS_OF_HASH);
-        found.into_iter().map(|key| key.as_str().to_owned()).find(|key| self.keys().version_and_deadline(key).is_some())
-    }
+/// Returns a key with this hash that has a value.
+fn key_of<K: KeyedValue>(keys: &KeyReader<'_, K>, hash: KeyHash) -> Option<String> {
+    let found = keys.walk(HashRange::new(hash, hash)?, None, MAX_KEYS_OF_HASH);
+    found.into_iter().map(|key| key.as_str().to_owned()).find(|key| keys.version_and_deadline(key).is_some())
 }

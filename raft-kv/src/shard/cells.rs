@@ -66,7 +66,7 @@ pub(crate) struct Cell<K> {
 
 /// The size and load of a cell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CellStats {
+pub(crate) struct CellStats {
     /// The first hash of the cell.
     pub lower: KeyHash,
     /// The number of keys.

@@ -39,6 +39,7 @@ use super::parking::Found;
 use super::plan::calls::{Call, LateResult, TIMEOUT_ID};
 use super::plan::{Inputs, Plan, Planned};
 use super::results::{self, Results};
+use super::timeouts::due_keys;
 use super::version::SCHEMA_MASK;
 use crate::keyed_value::{Decided, Deciding, KeyResult, KeyedValue, Spent};
 use crate::rows::batch::RowBatch;
@@ -260,10 +261,7 @@ impl<K: KeyedValue> Turn<'_, K> {
         let (now, mut stuck) = (self.round.context().log_time(), self.plan.lock().stuck_timeouts);
         let skipped = stuck;
         let read = |shard: &Shard<K>| {
-            let (due, more) = match resting.is_empty() {
-                true => shard.due_keys(now, skipped, limit),
-                false => shard.due_keys_outside(now, resting, limit),
-            };
+            let (due, more) = due_keys(&shard.keys(), now, (skipped, resting), limit);
             let found = due.into_iter().map(|due| (shard.keys().find(&due.key), due.key));
             (Vec::from_iter(found), more, shard.table().clone())
         };

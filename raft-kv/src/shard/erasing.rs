@@ -16,8 +16,9 @@ use rafted_value::{Context, LogTime};
 
 use super::Shard;
 use super::histories::prefix_of;
-use super::moves::Tracker;
+use super::moves::{Moves, Tracker};
 use super::requests::receipts_prefix;
+use super::row_store::RowStore;
 use super::rules::EntryRules;
 use crate::hash::KeyHash;
 use crate::history::layout::{cost_of, is_history, key_id_of, version_of};
@@ -112,29 +113,13 @@ impl<K: KeyedValue> Shard<K> {
         rows.len().min(limit)
     }
 
-    pub(super) fn hides_deleted_keys(context: &Context<'_>) -> bool {
-        K::REQUESTS.hides_deleted_keys() && EntryRules::of(context).hides_deleted_keys
-    }
-
     /// Removes the text of a key without a value from its records of requests, if its type asks for that. The caller
     /// must mark the key for a move.
     pub(super) fn hide_if_deleted(&mut self, context: &Context<'_>, hash: KeyHash, key: &str) {
-        if Self::hides_deleted_keys(context) && self.keys().version_and_deadline(key).is_none() {
+        if hides_deleted_keys::<K>(context) && self.keys().version_and_deadline(key).is_none() {
             self.parker().wake_clients(hash, key);
             self.requests(context.log_time()).move_windows_to_rows(hash, key);
         }
-    }
-
-    pub(super) fn is_being_erased(&self, key: &str) -> bool {
-        let has_row = |erasure: Vec<u8>| self.rows.table_of(&erasure).get(&erasure).is_some();
-        self.rows.next_erasure(self.moves.ownership()).is_some() && has_row(erasure_of::<K>(key))
-    }
-
-    /// If a running erasure leaves the key a value, returns the version of the first entry that stays.
-    pub(super) fn first_kept_entry(&self, key: &str) -> Option<u64> {
-        let erasure = erasure_of::<K>(key);
-        let value = self.rows.table_of(&erasure).get(&erasure)?;
-        if read_undoing(&value).is_some() { Some(0) } else { Progress::read(&value).first_kept }
     }
 
     pub(super) fn continue_erasures(&mut self, now: LogTime, mut limit: usize) {
@@ -189,6 +174,22 @@ fn read_undoing(value: &[u8]) -> Option<(LogTime, &[u8])> {
 
 fn erasure_of<K: KeyedValue>(key: &str) -> Vec<u8> {
     Space::Erasures.counterpart(&prefix_of::<K>(key))
+}
+
+pub(super) fn hides_deleted_keys<K: KeyedValue>(context: &Context<'_>) -> bool {
+    K::REQUESTS.hides_deleted_keys() && EntryRules::of(context).hides_deleted_keys
+}
+
+pub(super) fn is_being_erased<K: KeyedValue>(rows: &RowStore, moves: &Moves, key: &str) -> bool {
+    let has_row = |erasure: Vec<u8>| rows.table_of(&erasure).get(&erasure).is_some();
+    rows.next_erasure(moves.ownership()).is_some() && has_row(erasure_of::<K>(key))
+}
+
+/// If a running erasure leaves the key a value, returns the version of the first entry that stays.
+pub(super) fn first_kept_entry<K: KeyedValue>(rows: &RowStore, key: &str) -> Option<u64> {
+    let erasure = erasure_of::<K>(key);
+    let value = rows.table_of(&erasure).get(&erasure)?;
+    if read_undoing(&value).is_some() { Some(0) } else { Progress::read(&value).first_kept }
 }
 
 #[cfg(test)]

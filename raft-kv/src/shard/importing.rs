@@ -10,7 +10,7 @@ use super::backup_messages::{Entry, Import, Imported};
 use super::commit::Change;
 use super::message::{Reply, ShardCommand, ShardReply, StagedRows};
 use super::moves::Moved;
-use super::saved_types::read_value;
+use super::results::read_value;
 use super::schema_upgrade::upgrade;
 use super::version::{join, reads_schema, schema_in};
 use crate::forms::FORMAT;
@@ -21,80 +21,77 @@ use crate::rows::layout::hash_of;
 
 const INCOMPLETE: &str = "its earlier pages are missing or have expired: repeat the restore";
 
-impl<K: KeyedValue> Shard<K> {
-    /// Writes the entries, up to the first one that the shard cannot take now.
-    pub(super) fn import(&mut self, context: &Context<'_>, page: &Import) -> Reply<K> {
-        if !reads_schema::<K>(page.schema) {
-            context.cannot_run(format_args!(
-                "values of version {} were imported here: start a program that reads that version",
-                page.schema
-            ));
-            return Err(Moved::WAIT);
-        }
-        let mut done = Imported::default();
-        for entry in page.entries.iter() {
-            match self.import_entry(context, page, entry, &mut done) {
-                Ok(()) => done.handled += 1,
-                Err(_) if done.handled > 0 => break,
-                Err(moved) => return Err(moved),
-            }
-        }
-        Ok(ShardReply::Imported(Box::new(done)))
+/// Writes the entries, up to the first one that the shard cannot take now.
+pub(super) fn import<K: KeyedValue>(shard: &mut Shard<K>, context: &Context<'_>, page: &Import) -> Reply<K> {
+    if !reads_schema::<K>(page.schema) {
+        context.cannot_run(format_args!(
+            "values of version {} were imported here: start a program that reads that version",
+            page.schema
+        ));
+        return Err(Moved::WAIT);
     }
+    let mut importer = Importer { shard, context, page, done: Imported::default() };
+    for entry in page.entries.iter() {
+        match importer.entry(entry) {
+            Ok(()) => importer.done.handled += 1,
+            Err(_) if importer.done.handled > 0 => break,
+            Err(moved) => return Err(moved),
+        }
+    }
+    Ok(ShardReply::Imported(Box::new(importer.done)))
+}
 
-    fn import_entry(
-        &mut self,
-        context: &Context<'_>,
-        page: &Import,
-        (name, bytes): (&[u8], Option<&[u8]>),
-        done: &mut Imported,
-    ) -> Result<(), Moved> {
-        self.tracker(context.log_time()).check_rate(hash_of(name))?;
+/// One page on its way into a shard.
+struct Importer<'a, K: KeyedValue> {
+    shard: &'a mut Shard<K>,
+    context: &'a Context<'a>,
+    page: &'a Import,
+    done: Imported,
+}
+
+impl<K: KeyedValue> Importer<'_, K> {
+    fn entry(&mut self, (name, bytes): (&[u8], Option<&[u8]>)) -> Result<(), Moved> {
+        let (context, page) = (self.context, self.page);
+        self.shard.tracker(context.log_time()).check_rate(hash_of(name))?;
         let Some((key, entry)) = Entry::read(name, bytes) else {
-            done.failed.push("an entry cannot be parsed".to_owned());
+            self.done.failed.push("an entry cannot be parsed".to_owned());
             return Ok(());
         };
-        let keys_before = self.cells.totals().0;
+        let keys_before = self.shard.cells.totals().0;
         let value = match entry {
             Entry::Request => {
                 let mut request = RowBatch::default();
                 request.push(name, bytes);
-                return self.restore_requests(context, &request).map(drop);
+                return self.shard.restore_requests(context, &request).map(drop);
             }
-            Entry::Command(bytes) => return self.import_command(context, key, (page.schema, bytes), done),
-            _ if !page.replaces && self.keys().version_and_deadline(key).is_some() => {
-                done.kept += u64::from(entry.is_value());
+            Entry::Command(bytes) => return self.command(key, bytes),
+            _ if !page.replaces && self.shard.keys().version_and_deadline(key).is_some() => {
+                self.done.kept += u64::from(entry.is_value());
                 return Ok(());
             }
             Entry::Rows { stamp, rows } => {
                 let staged = StagedRows { key: key.to_owned(), stamp, rows: RowBatch(rows.to_vec()) };
-                return self.stage_rows(context, &staged).map(drop);
+                return self.shard.stage_rows(context, &staged).map(drop);
             }
             Entry::Value(bytes) => read_value::<K>(page.schema, bytes),
             // The parts stay until they expire, because this page may be repeated.
-            Entry::StagedValue { stamp } => match self.rows.staged_value(key, stamp) {
+            Entry::StagedValue { stamp } => match self.shard.rows.staged_value(key, stamp) {
                 Some(bytes) => read_value::<K>(page.schema, &bytes),
                 None => Err(INCOMPLETE.to_owned()),
             },
         };
-        match value.and_then(|value| self.import_value(context, key, value)) {
-            Ok(()) => done.restored += 1,
-            Err(reason) => done.failed.push(format!("the key {key:?}: {reason}")),
+        match value.and_then(|value| self.value(key, value)) {
+            Ok(()) => self.done.restored += 1,
+            Err(reason) => self.done.failed.push(format!("the key {key:?}: {reason}")),
         }
-        self.park_imported(context, key, keys_before);
+        self.park(key, keys_before);
         Ok(())
     }
 
-    fn import_command(
-        &mut self,
-        context: &Context<'_>,
-        key: &str,
-        (schema, bytes): (u32, &[u8]),
-        done: &mut Imported,
-    ) -> Result<(), Moved> {
-        let keys_before = self.cells.totals().0;
-        let reply = match upgrade::<K>(join(FORMAT, schema), bytes) {
-            Ok(ShardCommand::Run(run)) if run.key == key => match self.run(context, run)? {
+    fn command(&mut self, key: &str, bytes: &[u8]) -> Result<(), Moved> {
+        let keys_before = self.shard.cells.totals().0;
+        let reply = match upgrade::<K>(join(FORMAT, self.page.schema), bytes) {
+            Ok(ShardCommand::Run(run)) if run.key == key => match self.shard.run(self.context, run)? {
                 ShardReply::Moved { wait, to } => return Err(Moved { wait, to }),
                 ShardReply::Ran(ran) => encode_to_vec(&ran.reply).map(Some).map_err(|error| error.to_string()),
                 _ => Ok(None),
@@ -102,26 +99,26 @@ impl<K: KeyedValue> Shard<K> {
             _ => Err("its command cannot be parsed".to_owned()),
         };
         match reply {
-            Ok(reply) => done.replies.push(reply),
-            Err(reason) => done.failed.push(format!("the key {key:?}: {reason}")),
+            Ok(reply) => self.done.replies.push(reply),
+            Err(reason) => self.done.failed.push(format!("the key {key:?}: {reason}")),
         }
-        self.park_imported(context, key, keys_before);
+        self.park(key, keys_before);
         Ok(())
     }
 
     /// Parks a key at once if this replica has run short of memory. Imported keys then reach the table in sorted order,
     /// and do not displace the keys that are in use.
-    fn park_imported(&mut self, context: &Context<'_>, key: &str, keys_before: u64) {
+    fn park(&mut self, key: &str, keys_before: u64) {
         // A conversion to an older version runs the user's code, which could fail the command on this replica alone.
-        if self.cells.parked.has_rows && schema_in::<K>(context) == K::VERSION {
-            let is_new = self.cells.totals().0 > keys_before;
-            self.parker().park_restored(key, is_new);
+        if self.shard.cells.parked.has_rows && schema_in::<K>(self.context) == K::VERSION {
+            let is_new = self.shard.cells.totals().0 > keys_before;
+            self.shard.parker().park_restored(key, is_new);
         }
     }
 
-    fn import_value(&mut self, context: &Context<'_>, key: &str, mut value: K) -> Result<(), String> {
-        let change = Change { is_hooked: false, ..self.prepare(context, KeyHash::of(key), key) };
-        let (_, is_written) = self.commit(context, change, |context, current, _| {
+    fn value(&mut self, key: &str, mut value: K) -> Result<(), String> {
+        let change = Change { is_hooked: false, ..self.shard.prepare(self.context, KeyHash::of(key), key) };
+        let (_, is_written) = self.shard.commit(self.context, change, |context, current, _| {
             if let Some(rows) = value.rows_mut() {
                 // If this page is repeated, the key already has the rows that were staged.
                 let same = current.and_then(K::rows).filter(|own| own.stamp() == rows.stamp());

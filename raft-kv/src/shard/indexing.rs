@@ -14,6 +14,7 @@ use super::archive::Key;
 use super::indexes::{Deleted, IndexReader, Member, WALKED};
 use super::message::{Reply, ShardReply};
 use super::moves::{Moved, Phase, Tracker};
+use super::parking::KeyReader;
 use crate::hash::{HashRange, KeyHash};
 use crate::index::{IndexGroup, KeyTerms, TermChange};
 use crate::keyed_value::{KeyedValue, recording};
@@ -71,7 +72,7 @@ impl<K: KeyedValue> Shard<K> {
         }
         let (keys, rule) = match asked.is_indexed {
             true => {
-                let (keys, rule) = self.keys_to_mark(served, group);
+                let (keys, rule) = keys_to_mark(&self.keys(), self.indexes.rule(group), served, group);
                 (keys, Some(rule))
             }
             false => (keys_to_clear(self.indexes(), group), None),
@@ -105,36 +106,6 @@ impl<K: KeyedValue> Shard<K> {
         deleted.find_gaps(self.table());
         stored
     }
-
-    /// Returns the group's keys in the next step of its walk, and the rule after that step.
-    fn keys_to_mark(&self, served: HashRange, group: &str) -> (Vec<String>, u64) {
-        let from = u32::try_from(self.indexes.rule(group).unwrap_or(0)).ok();
-        let left = from.and_then(|from| HashRange::new(KeyHash(from).max(served.lower()), served.upper()));
-        let Some(left) = left else { return (Vec::new(), WALKED) };
-        let (keys, mut found, mut work, mut last_hash) = (self.keys(), Vec::new(), 0, left.lower());
-        let mut after = None::<Key>;
-        loop {
-            let page = Vec::from_iter(keys.walk_rows(left, after.as_ref().map(Key::as_str), KEYS_PER_PAGE));
-            let Some(((_, last), _)) = page.last() else { return (found, WALKED) };
-            after = Some(last.clone());
-            for ((hash, key), row) in page {
-                // A key without a value must not count, because replicas forget its clients at different times.
-                if row.is_none() && keys.version_and_deadline(key.as_str()).is_none() {
-                    continue;
-                }
-                if work >= WORK_PER_STEP && hash != last_hash {
-                    return (found, u64::from(hash.0));
-                }
-                last_hash = hash;
-                if K::group(key.as_str()) == Some(group) {
-                    found.push(key.as_str().to_owned());
-                    work += WORK_PER_MEMBER;
-                } else {
-                    work += 1;
-                }
-            }
-        }
-    }
 }
 
 /// Returns the keys whose rows one step deletes.
@@ -148,6 +119,41 @@ fn keys_to_clear(indexes: IndexReader<'_>, group: &str) -> Vec<String> {
         }
     }
     found
+}
+
+/// Returns the group's keys in the next step of its walk, and the rule after that step.
+fn keys_to_mark<K: KeyedValue>(
+    keys: &KeyReader<'_, K>,
+    rule: Option<u64>,
+    served: HashRange,
+    group: &str,
+) -> (Vec<String>, u64) {
+    let from = u32::try_from(rule.unwrap_or(0)).ok();
+    let left = from.and_then(|from| HashRange::new(KeyHash(from).max(served.lower()), served.upper()));
+    let Some(left) = left else { return (Vec::new(), WALKED) };
+    let (mut found, mut work, mut last_hash) = (Vec::new(), 0, left.lower());
+    let mut after = None::<Key>;
+    loop {
+        let page = Vec::from_iter(keys.walk_rows(left, after.as_ref().map(Key::as_str), KEYS_PER_PAGE));
+        let Some(((_, last), _)) = page.last() else { return (found, WALKED) };
+        after = Some(last.clone());
+        for ((hash, key), row) in page {
+            // A key without a value must not count, because replicas forget its clients at different times.
+            if row.is_none() && keys.version_and_deadline(key.as_str()).is_none() {
+                continue;
+            }
+            if work >= WORK_PER_STEP && hash != last_hash {
+                return (found, u64::from(hash.0));
+            }
+            last_hash = hash;
+            if K::group(key.as_str()) == Some(group) {
+                found.push(key.as_str().to_owned());
+                work += WORK_PER_MEMBER;
+            } else {
+                work += 1;
+            }
+        }
+    }
 }
 
 #[cfg(test)]

@@ -5,17 +5,25 @@
 
 use rafted_value::LogTime;
 
-use super::Shard;
+use super::indexes::Indexes;
 use super::message::{Once, Run, ShardCommand};
-use super::parking::{self, Found};
-use super::requests::KeyRequests;
+use super::parking::{self, Found, KeyReader};
+use super::requests::{KeyRequests, ReceiptRows};
+use super::timeouts::due_keys;
 use crate::hash::KeyHash;
 use crate::index::layout::terms_key;
 use crate::keyed_value::KeyedValue;
 
 type Fetch = Box<dyn FnOnce() + Send>;
 
-impl<K: KeyedValue> Shard<K> {
+/// The parts of a shard that show which reads a command needs.
+pub(super) struct Prefetcher<'a, K> {
+    pub(super) keys: KeyReader<'a, K>,
+    pub(super) indexes: &'a Indexes,
+    pub(super) receipts: &'a ReceiptRows,
+}
+
+impl<K: KeyedValue> Prefetcher<'_, K> {
     pub(super) fn fetches(&self, now: LogTime, command: ShardCommand<K::Command>) -> Vec<Fetch> {
         match command {
             ShardCommand::Run(Run { key, once, .. }) => {
@@ -23,7 +31,8 @@ impl<K: KeyedValue> Shard<K> {
                 self.fetch_key(key).into_iter().chain(request).collect()
             }
             ShardCommand::Tick { limit } => {
-                self.due_keys(now, 0, limit).0.into_iter().filter_map(|due| self.fetch_key(due.key)).collect()
+                let (due, _) = due_keys(&self.keys, now, (0, &Default::default()), limit);
+                due.into_iter().filter_map(|due| self.fetch_key(due.key)).collect()
             }
             ShardCommand::Timeouts { keys, .. } => keys.into_iter().filter_map(|due| self.fetch_key(due.key)).collect(),
             _ => Vec::new(),
@@ -31,7 +40,7 @@ impl<K: KeyedValue> Shard<K> {
     }
 
     fn fetch_key(&self, key: String) -> Option<Fetch> {
-        let table = matches!(self.keys().find(&key), Found::MaybeParked).then(|| self.table().clone())?;
+        let table = matches!(self.keys.find(&key), Found::MaybeParked).then(|| self.keys.table.clone())?;
         let (hash, has_terms) = (KeyHash::of(&key), self.indexes.covers::<K>(&key));
         Some(Box::new(move || {
             parking::prefetch(&table, hash, &key);
@@ -42,7 +51,7 @@ impl<K: KeyedValue> Shard<K> {
     }
 
     fn fetch_request(&self, key: &str, once: Once, now: LogTime) -> Option<Fetch> {
-        let table = (self.receipts.bytes() > 0).then(|| self.table().clone())?;
+        let table = (self.receipts.bytes() > 0).then(|| self.keys.table.clone())?;
         let (key, receipts) = (key.to_owned(), self.receipts.clone());
         Some(Box::new(move || {
             KeyRequests::of(&key, None, &receipts, &table).remembered::<K::Reply>(once.into(), now);

@@ -2,16 +2,20 @@
 
 use rafted_value::{Context, LogTime, LongQuery, Table, decode};
 
+use super::Shard;
 use super::copying::{Export, NotExported};
+use super::erasing::{first_kept_entry, is_being_erased};
+use super::histories::{Histories, changed_keys, usage};
 use super::history_messages::{HistoryAnswer, HistoryQuery};
 use super::message::{Answer, CheckpointQuery, ShardAnswer, ShardQuery, ShardStats, clamp_limit};
 use super::moves::{Moved, Moves};
-use super::parking::Found;
+use super::parking::{Found, KeyReader};
 use super::prefix_scan::PageCells;
 use super::requests::{KEPT_FOR, KeyRequests, Retention, save_requests};
+use super::row_store::RowStore;
 use super::scanning::ScanPage;
 use super::search_messages::{IndexQuery, KeySet};
-use super::{Shard, histories};
+use super::searching::answer_index;
 use crate::hash::KeyHash;
 use crate::history::time_of_version;
 use crate::keyed_value::{KeyedValue, recording};
@@ -79,7 +83,7 @@ impl<K: KeyedValue> Shard<K> {
         let (context, keys, moves) = (&context.with_table(self.table(), 0), self.keys(), &self.moves);
         Ok(match query {
             ShardQuery::List { prefix, after, limit } => {
-                self.list(now, &prefix, after.as_deref(), clamp_limit(limit))?
+                list(&keys, now, &prefix, after.as_deref(), clamp_limit(limit))?
             }
             ShardQuery::Scan { range, after, limit, query } => {
                 match self.answer_at(context, now, ShardQuery::ScanWithDeadlines { range, after, limit, query })? {
@@ -95,8 +99,11 @@ impl<K: KeyedValue> Shard<K> {
                 let served = asked.iter().take_while(|key| moves.serves(KeyHash::of(key)).is_ok());
                 ShardAnswer::Versions(served.map(|key| keys.live_version(key, now)).collect())
             }
-            ShardQuery::History(query) => ShardAnswer::History(Box::new(self.answer_history(context, now, *query)?)),
-            ShardQuery::Index(query) => self.answer_index(context, now, *query)?,
+            ShardQuery::History(query) => {
+                let parts = (&keys, &self.histories, &self.rows);
+                ShardAnswer::History(Box::new(answer_history(parts, context, now, *query)?))
+            }
+            ShardQuery::Index(query) => answer_index(&keys, self.indexes(), context, now, *query)?,
             query => self.answer(context, query)?,
         })
     }
@@ -107,14 +114,20 @@ impl<K: KeyedValue> Shard<K> {
         context: &Context<'_>,
         query: ShardQuery<K::Query>,
     ) -> Result<LongQuery<ShardAnswer<K::Answer>>, ShardQuery<K::Query>> {
+        // Parked keys are on their way to files.
+        let uses_disk = || self.table().has_files() || self.keys().has_parked();
         let may_be_slow = match &query {
             ShardQuery::List { .. } | ShardQuery::Scan { .. } | ShardQuery::ScanWithDeadlines { .. } => {
                 self.keys().has_parked()
             }
             ShardQuery::Versions(keys) => keys.iter().any(|key| matches!(self.keys().find(key), Found::MaybeParked)),
-            ShardQuery::History(query) => self.uses_disk() && !matches!(**query, HistoryQuery::Rules(_)),
+            ShardQuery::History(query) => match **query {
+                HistoryQuery::Rules(_) => false,
+                HistoryQuery::Changed { .. } => true,
+                HistoryQuery::Read { .. } | HistoryQuery::Usage(_) => uses_disk(),
+            },
             ShardQuery::Index(query) => {
-                Self::require_index_permit(context, query);
+                require_index_permit::<K>(context, query);
                 // Both halves of a split would get every search, so searches must not cause splits.
                 context.exclude_from_load();
                 true
@@ -122,7 +135,7 @@ impl<K: KeyedValue> Shard<K> {
             ShardQuery::SavedRequests(_) => self.table().has_files(),
             // No shard serves a frozen range, so its chunks must not wait behind slow queries. They also include the
             // session records, which can be read only while the shard is locked.
-            ShardQuery::Export { .. } => self.uses_disk() && self.moves.ownership().tracked_range().is_some(),
+            ShardQuery::Export { .. } => uses_disk() && self.moves.ownership().tracked_range().is_some(),
             _ => false,
         };
         if !may_be_slow {
@@ -130,35 +143,6 @@ impl<K: KeyedValue> Shard<K> {
         }
         let (shard, now) = (self.clone(), K::REMOTE_QUERIES.time(context));
         Ok(Box::new(move |context| shard.answer_at(context, now, query).unwrap_or_else(Moved::into)))
-    }
-
-    fn require_index_permit(context: &Context<'_>, query: &IndexQuery) {
-        let (owners, query) = match query {
-            IndexQuery::Hits { search, query: Some(query), .. } => (Self::owners_of(&search.key_prefix), query),
-            IndexQuery::Keys { of: KeySet::Prefix(prefix), query, .. } => (Self::owners_of(prefix), query),
-            IndexQuery::Keys { of: KeySet::Edition { group, .. }, query, .. } => (("", group.as_str()), query),
-            IndexQuery::Hits { .. } | IndexQuery::Count(_) | IndexQuery::Progress { .. } => return,
-        };
-        Self::require_page_permit(context, owners, query);
-    }
-
-    /// Returns the account and the group of a key or prefix. A missing one is empty.
-    pub(super) fn owners_of(key: &str) -> (&str, &str) {
-        (K::account(key).unwrap_or_default(), K::group(key).unwrap_or_default())
-    }
-
-    /// If an encoded query needs a permit for the keys of these owners, requires one permit for the whole page.
-    pub(super) fn require_page_permit(context: &Context<'_>, owners: (&str, &str), query: &[u8]) {
-        if let Ok(query) = decode::<K::Query>(query)
-            && let Some(permit) = K::REMOTE_QUERIES.permit(context, owners, &query)
-        {
-            context.require_permit(permit);
-        }
-    }
-
-    /// Whether the shard has files, or parked keys that are on their way to files.
-    fn uses_disk(&self) -> bool {
-        self.table().has_files() || self.keys().has_parked()
     }
 
     fn get(&self, context: &Context<'_>, key: &str, query: K::Query) -> Answer<K> {
@@ -179,7 +163,7 @@ impl<K: KeyedValue> Shard<K> {
     ) -> Result<LongQuery<ShardAnswer<K::Answer>>, ShardQuery<K::Query>> {
         let ShardQuery::Get { key, query } = query else { return Err(query) };
         let hash = KeyHash::of(&key);
-        let permit = K::REMOTE_QUERIES.permit(context, Self::owners_of(&key), &query);
+        let permit = K::REMOTE_QUERIES.permit(context, owners_of::<K>(&key), &query);
         let may_be_slow = permit.is_some() || self.table().has_files();
         let found = (may_be_slow && self.moves.serves(hash).is_ok()).then(|| self.keys().find(&key));
         let (load, found) = match found {
@@ -200,19 +184,6 @@ impl<K: KeyedValue> Shard<K> {
                 let answer = K::REMOTE_QUERIES.answer(&record.value, &context.with_table(&table, 0), now, &key, query);
                 ShardAnswer::Got { answer, version: record.version }
             })
-        }))
-    }
-
-    /// If the query searches this shard for changed keys, returns a function that answers it without blocking commands.
-    pub(super) fn find_changed_later(&self, query: &HistoryQuery) -> Option<LongQuery<ShardAnswer<K::Answer>>> {
-        let HistoryQuery::Changed { prefix, after, from, limit } = query else { return None };
-        let (served, table) = (self.moves.serves(query.hash()).ok()?, self.table().clone());
-        let (prefix, after, from, limit) = (prefix.clone(), *after, from.clone(), clamp_limit((*limit).max(1)));
-        let indexed_after = self.histories.indexed_after;
-        Some(Box::new(move |_| {
-            let (keys, next) =
-                histories::changed_keys::<K>(&table, indexed_after, served, (prefix.as_str(), after), from, limit);
-            ShardAnswer::History(Box::new(HistoryAnswer::Changed(keys, next)))
         }))
     }
 
@@ -241,52 +212,78 @@ impl<K: KeyedValue> Shard<K> {
             self.cells.add_load(hash, load, self.queries.now(context.log_time()));
         }
     }
+}
 
-    fn list(&self, now: LogTime, prefix: &str, after: Option<&str>, limit: usize) -> Answer<K> {
-        let (range, mut keys, mut bytes, mut more) = (self.moves.served()?, Vec::new(), 0, false);
-        for key in self.keys().sorted_keys(range, prefix, after, Some(now)) {
-            more = keys.len() == limit || bytes >= ANSWER_BYTES;
-            if more {
-                break;
-            }
-            bytes += key.as_str().len();
-            keys.push(key.as_str().to_owned());
+fn require_index_permit<K: KeyedValue>(context: &Context<'_>, query: &IndexQuery) {
+    let (owners, query) = match query {
+        IndexQuery::Hits { search, query: Some(query), .. } => (owners_of::<K>(&search.key_prefix), query),
+        IndexQuery::Keys { of: KeySet::Prefix(prefix), query, .. } => (owners_of::<K>(prefix), query),
+        IndexQuery::Keys { of: KeySet::Edition { group, .. }, query, .. } => (("", group.as_str()), query),
+        IndexQuery::Hits { .. } | IndexQuery::Count(_) | IndexQuery::Progress { .. } => return,
+    };
+    require_page_permit::<K>(context, owners, query);
+}
+
+/// Returns the account and the group of a key or prefix. A missing one is empty.
+pub(super) fn owners_of<K: KeyedValue>(key: &str) -> (&str, &str) {
+    (K::account(key).unwrap_or_default(), K::group(key).unwrap_or_default())
+}
+
+/// If an encoded query needs a permit for the keys of these owners, requires one permit for the whole page.
+pub(super) fn require_page_permit<K: KeyedValue>(context: &Context<'_>, owners: (&str, &str), query: &[u8]) {
+    if let Ok(query) = decode::<K::Query>(query)
+        && let Some(permit) = K::REMOTE_QUERIES.permit(context, owners, &query)
+    {
+        context.require_permit(permit);
+    }
+}
+
+fn list<K: KeyedValue>(
+    stored: &KeyReader<'_, K>,
+    now: LogTime,
+    prefix: &str,
+    after: Option<&str>,
+    limit: usize,
+) -> Answer<K> {
+    let (range, mut keys, mut bytes, mut more) = (stored.moves.served()?, Vec::new(), 0, false);
+    for key in stored.sorted_keys(range, prefix, after, Some(now)) {
+        more = keys.len() == limit || bytes >= ANSWER_BYTES;
+        if more {
+            break;
         }
-        Ok(ShardAnswer::Keys { range, keys, more })
+        bytes += key.as_str().len();
+        keys.push(key.as_str().to_owned());
     }
+    Ok(ShardAnswer::Keys { range, keys, more })
+}
 
-    fn answer_history(&self, context: &Context<'_>, now: LogTime, query: HistoryQuery) -> Result<HistoryAnswer, Moved> {
-        let served = self.moves.serves(query.hash())?;
-        Ok(match query {
-            HistoryQuery::Rules(_) => HistoryAnswer::Rules(self.histories.rules().0.clone(), now, served.upper()),
-            HistoryQuery::Read { key, query } => {
-                let (record, mut earliest) = (self.keys().record(&key), self.histories.earliest::<K>(&key, now));
-                // Hide the entries that an erasure has not reached yet. Those from its own millisecond may remain.
-                let (no_rows, mut context) = (Table::default(), *context);
-                if self.is_being_erased(&key) {
-                    match self.first_kept_entry(&key).map(|version| time_of_version(version).as_millis()) {
-                        Some(ms) => {
-                            earliest = earliest.map(|time| time.max(LogTime::from_millis(ms.saturating_sub(1))))
-                        }
-                        None => context = context.with_table(&no_rows, 0),
-                    }
+fn answer_history<K: KeyedValue>(
+    (keys, histories, rows): (&KeyReader<'_, K>, &Histories, &RowStore),
+    context: &Context<'_>,
+    now: LogTime,
+    query: HistoryQuery,
+) -> Result<HistoryAnswer, Moved> {
+    let served = keys.moves.serves(query.hash())?;
+    Ok(match query {
+        HistoryQuery::Rules(_) => HistoryAnswer::Rules(histories.rules().0.clone(), now, served.upper()),
+        HistoryQuery::Read { key, query } => {
+            let (record, mut earliest) = (keys.record(&key), histories.earliest::<K>(&key, now));
+            // Hide the entries that an erasure has not reached yet. Those from its own millisecond may remain.
+            let (no_rows, mut context) = (Table::default(), *context);
+            if is_being_erased::<K>(rows, keys.moves, &key) {
+                match first_kept_entry::<K>(rows, &key).map(|version| time_of_version(version).as_millis()) {
+                    Some(ms) => earliest = earliest.map(|time| time.max(LogTime::from_millis(ms.saturating_sub(1)))),
+                    None => context = context.with_table(&no_rows, 0),
                 }
-                let current = record.as_ref().map(|record| &record.value);
-                HistoryAnswer::Read(recording::<K>().read(&context, (now, earliest), current, &key, &query))
             }
-            HistoryQuery::Usage(at) => HistoryAnswer::Usage(Box::new(histories::usage::<K>(self.table(), served, *at))),
-            HistoryQuery::Changed { prefix, after, from, limit } => {
-                let limit = clamp_limit(limit.max(1));
-                let (keys, next) = histories::changed_keys::<K>(
-                    self.table(),
-                    self.histories.indexed_after,
-                    served,
-                    (&prefix, after),
-                    from,
-                    limit,
-                );
-                HistoryAnswer::Changed(keys, next)
-            }
-        })
-    }
+            let current = record.as_ref().map(|record| &record.value);
+            HistoryAnswer::Read(recording::<K>().read(&context, (now, earliest), current, &key, &query))
+        }
+        HistoryQuery::Usage(at) => HistoryAnswer::Usage(Box::new(usage::<K>(keys.table, served, *at))),
+        HistoryQuery::Changed { prefix, after, from, limit } => {
+            let (since, limit) = (histories.indexed_after, clamp_limit(limit.max(1)));
+            let (found, next) = changed_keys::<K>(keys.table, since, served, (&prefix, after), from, limit);
+            HistoryAnswer::Changed(found, next)
+        }
+    })
 }

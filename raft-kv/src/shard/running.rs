@@ -5,6 +5,7 @@ use rafted_value::{Context, LogTime};
 use super::Shard;
 use super::archive::Key;
 use super::commit::Change;
+use super::erasing::{hides_deleted_keys, is_being_erased};
 use super::history_messages::KeepHistory;
 use super::message::{Precondition, Refused, Removed, Reply, Run, ShardReply, StagedRows, clamp_limit};
 use super::moves::{Moved, Tracker};
@@ -60,12 +61,12 @@ impl<K: KeyedValue> Shard<K> {
                     .as_ref()
                     .is_some_and(|(named, _, rules)| rules.gives_receipt(named) || rules.gives_window_rows(named))
                 || self.cells.get(hash, key).is_none_or(|record| record.has_rows()));
-        if must_wait || self.is_being_erased(key) {
+        if must_wait || is_being_erased::<K>(&self.rows, &self.moves, key) {
             return (Moved::WAIT.into(), false);
         }
         self.cells.forget_idle(now, FORGOTTEN_PER_COMMAND);
         // If a removal moves the key's records, it must happen before they are read.
-        let has_expired = Self::hides_deleted_keys(context) && self.remove_if_expired(context, hash, key);
+        let has_expired = hides_deleted_keys::<K>(context) && self.remove_if_expired(context, hash, key);
         if let Some((named, other, rules)) = named {
             self.parker().wake_clients(hash, key);
             let records = KeyRequests::of(key, self.cells.requests(hash), &self.receipts, self.table());
@@ -121,7 +122,11 @@ impl<K: KeyedValue> Shard<K> {
             mark = Mark::after(at, Some(&ran.reply).filter(|reply| K::REQUESTS.is_failure(reply)));
         }
         // An erasure or a deletion may write receipts, which makes the slot outdated.
-        let slot = if self.is_being_erased(key) || Self::hides_deleted_keys(context) { find_slot(self) } else { slot };
+        let slot = if is_being_erased::<K>(&self.rows, &self.moves, key) || hides_deleted_keys::<K>(context) {
+            find_slot(self)
+        } else {
+            slot
+        };
         // Renew the mark even if nothing ran. So a request can be retried for many days, and its outcome stays known.
         self.requests(now).write_mark(slot, &mark);
         Ok(reply)

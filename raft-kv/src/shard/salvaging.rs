@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::io;
 
 use rafted_value::salvage::{ReplayObserver, take_incomplete_reads};
-use rafted_value::{Context, LogTime};
+use rafted_value::{Context, LogTime, Table};
 
 use super::Shard;
 use super::backup_messages::{Entry, Import};
@@ -88,45 +88,46 @@ impl<K: KeyedValue> Shard<K> {
         let ownership = self.moves.ownership();
         Some(Tenure { since: ownership.since()?, range: ownership.own_range()? })
     }
+}
 
+/// The reads of a salvage. Each gets the shard whose replay has raised these doubts.
+impl Doubts {
     /// Calls `visit` once with each key that may exist in the range. Returns `false` if even names may be missing.
-    pub(crate) fn salvage_names(
+    pub(crate) fn names<K: KeyedValue>(
         &self,
+        shard: &Shard<K>,
         range: HashRange,
-        doubts: &Doubts,
         mut visit: impl FnMut(&str) -> io::Result<()>,
     ) -> io::Result<bool> {
-        let (mut further, mut after, mut has_gaps) = (doubts.keys.clone(), None::<String>, false);
+        let has_readable_record = |key: &str| checked(shard.table(), || shard.keys().version_and_deadline(key)).1;
+        let (mut further, mut after, mut has_gaps) = (self.keys.clone(), None::<String>, false);
         loop {
-            let (keys, is_complete) = self.checked(|| self.keys().walk(range, after.as_deref(), KEYS_PER_STEP));
+            let (keys, is_complete) =
+                checked(shard.table(), || shard.keys().walk(range, after.as_deref(), KEYS_PER_STEP));
             has_gaps |= !is_complete;
             let Some(last) = keys.last() else { break };
             after = Some(last.as_str().to_owned());
             let listed = keys.iter().map(|key| key.as_str());
-            for key in listed.filter(|key| !doubts.keys.contains(*key)) {
+            for key in listed.filter(|key| !self.keys.contains(*key)) {
                 // A key with a damaged record is listed if it has clients. The index of names has it, too.
-                if is_complete || self.has_readable_record(key) {
-                    visit(key)?
-                } else {
-                    further.extend([key.to_owned()])
-                }
+                if is_complete || has_readable_record(key) { visit(key)? } else { further.extend([key.to_owned()]) }
             }
         }
         let (mut after, mut has_all_names) = (None::<String>, true);
         while has_gaps {
-            let list = || Vec::from_iter(names(self.table(), "", after.as_deref()).take(KEYS_PER_STEP));
-            let (keys, is_complete) = self.checked(list);
+            let list = || Vec::from_iter(names(shard.table(), "", after.as_deref()).take(KEYS_PER_STEP));
+            let (keys, is_complete) = checked(shard.table(), list);
             after = keys.last().map(|last| last.as_str().to_owned());
             (has_gaps, has_all_names) = (after.is_some(), has_all_names && is_complete);
-            further.extend(keys.iter().map(|key| key.as_str().to_owned()).filter(|key| !self.has_readable_record(key)));
+            further.extend(keys.iter().map(|key| key.as_str().to_owned()).filter(|key| !has_readable_record(key)));
         }
         further.iter().filter(|key| range.contains(KeyHash::of(key))).try_for_each(|key| visit(key))?;
         Ok(has_all_names)
     }
 
-    pub(crate) fn salvage_key(&self, context: &Context<'_>, doubts: &Doubts, key: &str) -> KeyRemains<K> {
-        let (record, is_complete) = self.checked(|| self.keys().record(key));
-        if !is_complete || doubts.keys.contains(key) {
+    pub(crate) fn key<K: KeyedValue>(&self, shard: &Shard<K>, context: &Context<'_>, key: &str) -> KeyRemains<K> {
+        let (record, is_complete) = checked(shard.table(), || shard.keys().record(key));
+        if !is_complete || self.keys.contains(key) {
             return KeyRemains::Unreadable;
         }
         let Some(record) = record.filter(|record| !record.has_expired(|| context.log_time())) else {
@@ -135,24 +136,24 @@ impl<K: KeyedValue> Shard<K> {
         // A read returns only rows that are certainly current. So all rows are right if their number is.
         let extra = further_rows(&record.value).into_iter().filter(|(role, _)| *role == RowRole::Extra);
         let has_all_rows = record.value.rows().into_iter().chain(extra.map(|(_, rows)| rows)).all(|rows| {
-            let found = rows.ranges(KeyHash::of(key)).into_iter().map(|(start, end)| self.table().range(&start, &end));
+            let found = rows.ranges(KeyHash::of(key)).into_iter().map(|(start, end)| shard.table().range(&start, &end));
             found.flatten().count() as u64 == rows.collections().map(|(_, count, _)| count).sum::<u64>()
         });
         if has_all_rows { KeyRemains::Whole(record.value.clone()) } else { KeyRemains::Unreadable }
     }
 
     /// Passes the records of the wanted hashes' requests to `visit`, in pages. Returns whether all were readable.
-    pub(crate) fn salvage_requests(
+    pub(crate) fn requests<K: KeyedValue>(
         &self,
+        (shard, now): (&Shard<K>, LogTime),
         (range, is_wanted): (HashRange, impl Fn(KeyHash) -> bool),
-        (doubts, now): (&Doubts, LogTime),
         mut visit: impl FnMut(RowBatch) -> io::Result<()>,
     ) -> io::Result<bool> {
-        let doubtful = BTreeSet::from_iter(doubts.keys.iter().map(|key| KeyHash::of(key)));
+        let doubtful = BTreeSet::from_iter(self.keys.iter().map(|key| KeyHash::of(key)));
         let mut has_all = !doubtful.iter().any(|hash| is_wanted(*hash));
         let mut next = Some(RequestCursor { hash: range.lower(), ..RequestCursor::START });
         while let Some(from) = next.filter(|from| range.contains(from.hash)) {
-            let (page, is_complete) = self.checked(|| save_requests(&self.keys(), range, from, now));
+            let (page, is_complete) = checked(shard.table(), || save_requests(&shard.keys(), range, from, now));
             let mut entries = RowBatch::default();
             for (entry, value) in page.entries.iter() {
                 if is_wanted(hash_of(entry)) && !doubtful.contains(&hash_of(entry)) {
@@ -164,16 +165,12 @@ impl<K: KeyedValue> Shard<K> {
         }
         Ok(has_all)
     }
+}
 
-    fn has_readable_record(&self, key: &str) -> bool {
-        self.checked(|| self.keys().version_and_deadline(key)).1
-    }
-
-    /// Also returns whether `read` has met no damage.
-    fn checked<T>(&self, read: impl FnOnce() -> T) -> (T, bool) {
-        take_incomplete_reads(self.table());
-        (read(), take_incomplete_reads(self.table()).is_empty())
-    }
+/// Also returns whether `read` has met no damage.
+fn checked<T>(table: &Table, read: impl FnOnce() -> T) -> (T, bool) {
+    take_incomplete_reads(table);
+    (read(), take_incomplete_reads(table).is_empty())
 }
 
 fn imported_keys(page: &Import) -> Vec<String> {

@@ -1,10 +1,9 @@
 //! Describes the types of a backup, compares them with those of this program, and converts saved values.
 
-use rafted_value::decode;
 use rafted_value::versioned_types::{Detail, Record, describe};
 
 use super::version::{declared, oldest_declared, reads_schema};
-use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
+use crate::keyed_value::KeyedValue;
 
 /// Describes the values and the remembered replies in all versions up to `schema`. A backup has no commands.
 pub(super) fn described<K: KeyedValue>(schema: u32) -> Record {
@@ -39,26 +38,4 @@ pub(crate) fn check_saved_types<K: KeyedValue>(schema: u32, types: &str) -> Resu
         "the type {name} has changed without a new version. Mark each change, and write `versions!();` in the type's \
          `impl`:{lines}"
     ))
-}
-
-pub(super) fn read_value<K: KeyedValue>(schema: u32, bytes: &[u8]) -> Result<K, String> {
-    match declared::<K, K>(schema) {
-        Some(part) => part.read(schema, bytes).map_err(|error| error.to_string()),
-        None if schema == K::VERSION => decode::<K>(bytes).map_err(|error| error.to_string()),
-        None => K::older(schema, ReadValue(bytes)),
-    }
-}
-
-struct ReadValue<'a>(&'a [u8]);
-
-impl<K: KeyedValue> OlderForms<K> for ReadValue<'_> {
-    type Found = Result<K, String>;
-
-    fn form<O: OlderForm<K>>(self) -> Self::Found {
-        decode::<O>(self.0).map(O::upgrade).map_err(|error| error.to_string())
-    }
-
-    fn unknown(self) -> Self::Found {
-        Err("this program does not know the version of the value".to_owned())
-    }
 }

@@ -7,7 +7,9 @@
 use rafted_value::{Context, LogTime, Table};
 
 use super::Shard;
+use super::indexes::IndexReader;
 use super::message::{Answer, ShardAnswer, clamp_limit};
+use super::parking::KeyReader;
 use super::prefix_scan::{PAGE_BYTES, PAGE_TIME, PageAnswers};
 use super::search_messages::{
     EntryPage, GroupProgress, Hit, IndexAnswer, IndexQuery, IndexedKey, IndexedKeys, KeyAnswer, KeySet, Search,
@@ -29,72 +31,78 @@ impl<K: KeyedValue> Shard<K> {
         let editions = self.indexes().editions(group).into_iter().map(|(edition, count)| (edition.to_vec(), count));
         GroupProgress { unfinished_shards: u64::from(!self.indexes().is_walked(group)), editions: editions.collect() }
     }
+}
 
-    /// `now` is the time at which the shard was copied.
-    pub(super) fn answer_index(&self, context: &Context<'_>, now: LogTime, query: IndexQuery) -> Answer<K> {
-        let (range, keys, indexes) = (self.moves.served()?, self.keys(), self.indexes());
-        let (began, answers) = (K::REMOTE_QUERIES.clock(context), PageAnswers::default());
-        let live_record = |key: &str| keys.record(key).filter(|record| !record.has_expired(|| now));
-        let reader = Reader {
-            table: self.table(),
-            served: range,
-            is_live: &|key| K::EXPIRY.is_none() || keys.live_version(key, now).is_some(),
-            ask: &|key, query| {
-                let record = live_record(key)?;
-                Some((record.version, answers.of(context, now, key, &record.value, query)))
-            },
-            is_late: &|| answers.should_end(|| K::REMOTE_QUERIES.clock(context).saturating_sub(began) >= PAGE_TIME),
-        };
-        let entries = |search: &Search, limit: usize, wanted: Wanted<'_>| {
-            let group = K::group(&search.key_prefix).unwrap_or_default();
-            let account = K::account(&search.key_prefix).unwrap_or_default();
-            let may_answer = search.allows_incomplete || indexes.is_complete(group, account, search.index);
-            let prefix = entries_prefix(group, account, search.index);
-            if may_answer && let Wanted::Answers(query) = wanted {
-                let hits = std::iter::once_with(|| reader.entries(&prefix, search, limit, Wanted::Hits).hits).flatten();
-                let values = hits.filter_map(|hit| Some((hit.key().to_owned(), live_record(hit.key())?.value.clone())));
-                answers.ask_early(context, now, (Some(group), query), values);
-            }
-            IndexAnswer::Entries { range, page: may_answer.then(|| reader.entries(&prefix, search, limit, wanted)) }
-        };
-        let answer = match query {
-            IndexQuery::Hits { search, limit, query } => {
-                entries(&search, clamp_limit(limit), query.as_deref().map_or(Wanted::Hits, Wanted::Answers))
-            }
-            IndexQuery::Count(search) => entries(&search, COUNTED_PER_PAGE, Wanted::Count),
-            IndexQuery::Keys { of, after, limit, query } => {
-                let (after, limit) = (after.as_deref(), clamp_limit(limit));
-                let found = || -> Box<dyn Iterator<Item = String> + '_> {
-                    match &of {
-                        KeySet::Prefix(prefix) => {
-                            Box::new(keys.sorted_keys(range, prefix, after, None).map(|key| key.as_str().to_owned()))
-                        }
-                        KeySet::Edition { group, edition } if edition.is_empty() => {
-                            Box::new(indexes.unindexed(group, after.and_then(K::account).unwrap_or_default()))
-                        }
-                        KeySet::Edition { group, edition } => {
-                            let after = after.map(|key| (K::account(key).unwrap_or_default(), key));
-                            Box::new(indexes.keys(group, edition, None, after))
-                        }
+/// `now` is the time at which the shard was copied.
+pub(super) fn answer_index<K: KeyedValue>(
+    keys: &KeyReader<'_, K>,
+    indexes: IndexReader<'_>,
+    context: &Context<'_>,
+    now: LogTime,
+    query: IndexQuery,
+) -> Answer<K> {
+    let range = keys.moves.served()?;
+    let (began, answers) = (K::REMOTE_QUERIES.clock(context), PageAnswers::default());
+    let live_record = |key: &str| keys.record(key).filter(|record| !record.has_expired(|| now));
+    let reader = Reader {
+        table: keys.table,
+        served: range,
+        is_live: &|key| K::EXPIRY.is_none() || keys.live_version(key, now).is_some(),
+        ask: &|key, query| {
+            let record = live_record(key)?;
+            Some((record.version, answers.of(context, now, key, &record.value, query)))
+        },
+        is_late: &|| answers.should_end(|| K::REMOTE_QUERIES.clock(context).saturating_sub(began) >= PAGE_TIME),
+    };
+    let entries = |search: &Search, limit: usize, wanted: Wanted<'_>| {
+        let group = K::group(&search.key_prefix).unwrap_or_default();
+        let account = K::account(&search.key_prefix).unwrap_or_default();
+        let may_answer = search.allows_incomplete || indexes.is_complete(group, account, search.index);
+        let prefix = entries_prefix(group, account, search.index);
+        if may_answer && let Wanted::Answers(query) = wanted {
+            let hits = std::iter::once_with(|| reader.entries(&prefix, search, limit, Wanted::Hits).hits).flatten();
+            let values = hits.filter_map(|hit| Some((hit.key().to_owned(), live_record(hit.key())?.value.clone())));
+            answers.ask_early(context, now, (Some(group), query), values);
+        }
+        IndexAnswer::Entries { range, page: may_answer.then(|| reader.entries(&prefix, search, limit, wanted)) }
+    };
+    let answer = match query {
+        IndexQuery::Hits { search, limit, query } => {
+            entries(&search, clamp_limit(limit), query.as_deref().map_or(Wanted::Hits, Wanted::Answers))
+        }
+        IndexQuery::Count(search) => entries(&search, COUNTED_PER_PAGE, Wanted::Count),
+        IndexQuery::Keys { of, after, limit, query } => {
+            let (after, limit) = (after.as_deref(), clamp_limit(limit));
+            let found = || -> Box<dyn Iterator<Item = String> + '_> {
+                match &of {
+                    KeySet::Prefix(prefix) => {
+                        Box::new(keys.sorted_keys(range, prefix, after, None).map(|key| key.as_str().to_owned()))
                     }
-                };
-                let group = match &of {
-                    KeySet::Prefix(prefix) => K::group(prefix),
-                    KeySet::Edition { group, .. } => Some(group.as_str()),
-                };
-                let with_value = |key: String| live_record(&key).map(|record| record.value.clone()).map(|it| (key, it));
-                let values = std::iter::once_with(found).flatten().take(limit).filter_map(with_value);
-                answers.ask_early(context, now, (group, &query), values);
-                let page = reader.keys(found(), limit, &query, &|key| indexes.terms(key));
-                IndexAnswer::Keys { range, page }
-            }
-            IndexQuery::Progress { group } => {
-                let editions = self.index_progress(&group).editions.into_iter().collect();
-                IndexAnswer::Progress { range, is_walked: indexes.is_walked(&group), editions }
-            }
-        };
-        Ok(ShardAnswer::Index(Box::new(answer)))
-    }
+                    KeySet::Edition { group, edition } if edition.is_empty() => {
+                        Box::new(indexes.unindexed(group, after.and_then(K::account).unwrap_or_default()))
+                    }
+                    KeySet::Edition { group, edition } => {
+                        let after = after.map(|key| (K::account(key).unwrap_or_default(), key));
+                        Box::new(indexes.keys(group, edition, None, after))
+                    }
+                }
+            };
+            let group = match &of {
+                KeySet::Prefix(prefix) => K::group(prefix),
+                KeySet::Edition { group, .. } => Some(group.as_str()),
+            };
+            let with_value = |key: String| live_record(&key).map(|record| record.value.clone()).map(|it| (key, it));
+            let values = std::iter::once_with(found).flatten().take(limit).filter_map(with_value);
+            answers.ask_early(context, now, (group, &query), values);
+            let page = reader.keys(found(), limit, &query, &|key| indexes.terms(key));
+            IndexAnswer::Keys { range, page }
+        }
+        IndexQuery::Progress { group } => {
+            let editions = indexes.editions(&group).into_iter().map(|(ids, count)| (ids.to_vec(), count)).collect();
+            IndexAnswer::Progress { range, is_walked: indexes.is_walked(&group), editions }
+        }
+    };
+    Ok(ShardAnswer::Index(Box::new(answer)))
 }
 
 /// Runs an encoded query on a key, and returns the version and the answer. Returns `None` if the key has no value.

@@ -12,6 +12,9 @@ use rafted_value::LogTime;
 
 use super::Shard;
 use super::cells::{CellStats, Measure, Weight};
+use super::histories::Histories;
+use super::parking::KeyReader;
+use super::requests::ReceiptRows;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 
@@ -21,7 +24,10 @@ impl<K: KeyedValue> Shard<K> {
         let mut cells = self.cells.stats(now);
         let divided = cells.iter().rposition(|cell| cell.lower < at).map(|index| cells.remove(index));
         let keys = divided.into_iter().flat_map(|cell| self.cells.weights(cell.lower, Measure::Bytes, now));
-        let parked = self.served().into_iter().flat_map(|range| self.table_weights(range));
+        let parked = self
+            .served()
+            .into_iter()
+            .flat_map(|range| table_weights(&self.keys(), &self.receipts, &self.histories, range));
         let in_cells = cells.iter().map(|cell| (cell.lower, cell.bytes)).chain(keys.map(|key| (key.hash, key.weight)));
         let (mut below, mut above) = (0_u64, 0_u64);
         for (hash, bytes) in in_cells.chain(parked.map(|(hash, _, bytes)| (hash, bytes))) {
@@ -36,7 +42,8 @@ impl<K: KeyedValue> Shard<K> {
     /// of bytes or keys. The result depends on the load that this replica has seen.
     pub(crate) fn split_at(&self, now: LogTime, by_load: bool) -> Option<KeyHash> {
         let (range, now) = (self.served()?, self.queries.now(now));
-        let (mut cells, parked) = (self.cells.stats(now), self.table_weights(range));
+        let (mut cells, parked) =
+            (self.cells.stats(now), table_weights(&self.keys(), &self.receipts, &self.histories, range));
         if parked.first().is_some_and(|(hash, ..)| cells.first().is_none_or(|cell| *hash < cell.lower)) {
             cells.insert(0, CellStats { lower: range.lower(), keys: 0, bytes: 0, load: 0, hot: None });
         }
@@ -58,15 +65,20 @@ impl<K: KeyedValue> Shard<K> {
         let measures = measures.into_iter().filter(|measure| by_load || *measure != Measure::Load);
         measures.into_iter().find_map(|measure| find_split_hash(range, &cells, measure, |lower| within(measure, lower)))
     }
+}
 
-    /// Returns where the parked keys, receipts and histories are, as `(hash, keys, bytes)`, sorted by hash.
-    fn table_weights(&self, range: HashRange) -> Vec<(KeyHash, u64, u64)> {
-        let mut weights = self.keys().parked_weights(range);
-        let rows = self.receipts.sample(self.table()).chain(self.histories.sample(self.table()));
-        weights.extend(rows.filter(|(hash, _)| range.contains(*hash)).map(|(hash, bytes)| (hash, 0, bytes)));
-        weights.sort_unstable();
-        weights
-    }
+/// Returns where the parked keys, receipts and histories are, as `(hash, keys, bytes)`, sorted by hash.
+fn table_weights<K: KeyedValue>(
+    keys: &KeyReader<'_, K>,
+    receipts: &ReceiptRows,
+    histories: &Histories,
+    range: HashRange,
+) -> Vec<(KeyHash, u64, u64)> {
+    let mut weights = keys.parked_weights(range);
+    let rows = receipts.sample(keys.table).chain(histories.sample(keys.table));
+    weights.extend(rows.filter(|(hash, _)| range.contains(*hash)).map(|(hash, bytes)| (hash, 0, bytes)));
+    weights.sort_unstable();
+    weights
 }
 
 /// The state of a search for the best split point. Hashes are considered in ascending order.

@@ -534,7 +534,9 @@ fn query_load_decays_even_without_writes() {
     write(&mut shard, 0, "k", "a");
     ask(&shard, "k", 1_000);
     let context = Context::new(LogTime::default(), 0, None);
-    let load = |shard: &Shard<Note>| shard.cell_stats(LogTime::default()).iter().map(|cell| cell.load).sum::<u64>();
+    let load = |shard: &Shard<Note>| {
+        shard.cells.stats(shard.queries.now(LogTime::default())).iter().map(|cell| cell.load).sum::<u64>()
+    };
     assert_eq!(load(&shard), 1_001);
     (0..120).for_each(|_| shard.update_load_inputs(&context, 1, Duration::from_secs(1)));
     assert_eq!(load(&shard), 0);

@@ -7,6 +7,7 @@ use rafted_value::{Context, LogTime};
 
 use super::Shard;
 use super::message::{DueKey, Ticked, clamp_limit};
+use super::parking::KeyReader;
 use super::results::{Results, read_outcome};
 use super::version::written_version;
 use crate::hash::KeyHash;
@@ -18,24 +19,23 @@ const MAX_SEARCHED_DUE_KEYS: usize = 10_000;
 /// Some due keys, the earliest first, and whether more keys are due.
 type DueKeys<K> = (Vec<DueKey<<K as KeyedValue>::Command>>, bool);
 
+/// Returns up to `limit` keys whose deadlines have passed at `now`. Leaves out the first `skipped` ones, or, if there
+/// are `resting` groups, the keys of those.
+pub(super) fn due_keys<K: KeyedValue>(
+    keys: &KeyReader<'_, K>,
+    now: LogTime,
+    (skipped, resting): (usize, &BTreeSet<String>),
+    limit: u32,
+) -> DueKeys<K> {
+    let Ok(range) = keys.moves.served() else { return (Vec::new(), false) };
+    let (skipped, searched) = if resting.is_empty() { (skipped, usize::MAX) } else { (0, MAX_SEARCHED_DUE_KEYS) };
+    let is_awake = |key: &str| resting.is_empty() || K::group(key).is_none_or(|group| !resting.contains(group));
+    let due = keys.due_keys(now, range).skip(skipped).take(searched).filter(|key| is_awake(key.as_str()));
+    let mut due = due.map(|key| DueKey { key: key.as_str().to_owned(), command: None });
+    (due.by_ref().take(clamp_limit(limit)).collect(), due.next().is_some())
+}
+
 impl<K: KeyedValue> Shard<K> {
-    /// Returns up to `limit` keys whose deadlines have passed at `now`, after the first `skipped` ones.
-    pub(super) fn due_keys(&self, now: LogTime, skipped: usize, limit: u32) -> DueKeys<K> {
-        let (Some(range), keys) = (self.served(), self.keys()) else { return (Vec::new(), false) };
-        let mut due =
-            keys.due_keys(now, range).skip(skipped).map(|key| DueKey { key: key.as_str().to_owned(), command: None });
-        (due.by_ref().take(clamp_limit(limit)).collect(), due.next().is_some())
-    }
-
-    /// Like [`Self::due_keys`], for the keys outside these groups.
-    pub(super) fn due_keys_outside(&self, now: LogTime, groups: &BTreeSet<String>, limit: u32) -> DueKeys<K> {
-        let (Some(range), keys) = (self.served(), self.keys()) else { return (Vec::new(), false) };
-        let is_outside = |key: &str| K::group(key).is_none_or(|group| !groups.contains(group));
-        let due = keys.due_keys(now, range).take(MAX_SEARCHED_DUE_KEYS).filter(|key| is_outside(key.as_str()));
-        let mut due = due.map(|key| DueKey { key: key.as_str().to_owned(), command: None });
-        (due.by_ref().take(clamp_limit(limit)).collect(), due.next().is_some())
-    }
-
     /// Cleans up, and then runs the timeouts of the keys that `due` selects. Each timeout runs only once per call, even
     /// if its key is still due afterwards.
     pub(super) fn tick(&mut self, context: &Context<'_>, due: impl FnOnce(&Self) -> DueKeys<K>) -> Ticked {

@@ -24,11 +24,6 @@ impl<'a> IndexReader<'a> {
         self.indexes.0.rules.by_group.keys().map(String::as_str).merge(with_rows).dedup().collect()
     }
 
-    /// Whether the shard keeps track of the group's unindexed keys.
-    pub fn has_rule(self, group: &str) -> bool {
-        self.indexes.rule(group).is_some()
-    }
-
     /// Whether each key of the group belongs to one of the [`Self::editions`].
     pub fn is_walked(self, group: &str) -> bool {
         self.indexes.rule(group) == Some(WALKED)
