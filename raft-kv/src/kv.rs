@@ -183,22 +183,19 @@ impl Kv {
     }
 
     /// Updates the gauges of the node and its shards now.
-    #[doc(hidden)]
     pub fn record_metrics(&self) {
         self.fleet.monitor().record_metrics();
         record_shards(&self.dispatcher);
     }
 
-    /// Makes the node check once per `tick` whether any value's timeout is due. For example, dist-agent passes the tick
-    /// interval of its agents. By default, timeouts run within a second after their deadlines.
-    #[doc(hidden)]
+    /// Makes the node check once per `tick` whether any value's timeout is due. By default, timeouts
+    /// run within a second after their deadlines.
     pub fn follow_ticks(&self, tick: Duration) {
         self.value_tick.send_replace(tick);
     }
 
     /// Sets the function that the node calls before it runs due timeouts, and before each call of a hook. They wait
     /// while it returns `true`. This needs [`KeyedTypes::with_hold`].
-    #[doc(hidden)]
     pub fn hold_while(&self, check: impl Fn() -> BoxFuture<bool> + Send + Sync + 'static) {
         let check: Arc<Check> = Arc::new(check);
         self.types.hold.set(&check);
@@ -358,7 +355,6 @@ impl Kv {
     /// Returns the revision of this node's routing table. The result of [`Kv::known_shards`] can change without a new
     /// revision. This happens when a shard's reply says that a part of its range has moved to another shard. The node
     /// then corrects its table, but keeps the revision.
-    #[doc(hidden)]
     pub fn table_revision(&self) -> u64 {
         self.dispatcher.routing.revision()
     }

@@ -39,12 +39,14 @@ pub use crate::keyed_value::{
 };
 pub use crate::keyed_value::{Expiry, FurtherRows, History, Recording, RemoteQueries, RequestRules, RowRole};
 pub use crate::kv::backup::error::BackupError;
+pub use crate::kv::checkpoint::Checkpoint;
 pub use crate::kv::client::Client;
-pub use crate::kv::keyspace::{Keyspace, PrefixWatchError};
+pub use crate::kv::keyspace::{Keyspace, PrefixCursor, PrefixWatchError};
 pub use crate::kv::{KeyspaceInfo, Kv, PutOutcome, ShardInfo};
 pub use crate::policy::{Policy, PolicyBuilder, PolicyError};
-pub use crate::rows::{Collection, RowError, Rows};
-pub use crate::shard::{Precondition, ShardId, ShardStats, assert_replays, written_version};
+pub use crate::routing::admission::Permit;
+pub use crate::rows::{Collection, RowChanges, RowError, RowWrite, Rows, batch::RowBatch};
+pub use crate::shard::{KeyAnswer, Precondition, ShardId, ShardStats, assert_replays, written_version};
 pub use crate::types::hook::{KeyEvent, KeyedHook};
 pub use crate::types::registry::KeyedTypes;
 
@@ -52,8 +54,8 @@ pub use {raft_fleet, rafted_value};
 
 /// The requests that the methods of a [`Keyspace`] return, and their replies. A request is sent when it is awaited.
 pub mod request {
+    pub use crate::kv::keyspace::{Change, IdempotencyKey, KeyChange, PrefixWatch, Subscription};
     pub use crate::kv::keyspace::{CommandRequest, Page, QueryRequest, Scan, ScanCursor, Watch, WatchedKey};
-    pub use crate::kv::keyspace::{IdempotencyKey, KeyChange, PrefixWatch};
     pub use crate::routing::request::Request;
     pub use crate::shard::VersionedReply;
 }
@@ -82,15 +84,13 @@ pub use crate::{
     keyed_value::KeyedVersions,
     keyspaces::drafts::final_name,
     kv::KnownShards,
-    kv::checkpoint::{CHECKPOINT_KEPT_FOR, CHECKPOINT_RENEWAL_INTERVAL, Checkpoint},
+    kv::checkpoint::{CHECKPOINT_KEPT_FOR, CHECKPOINT_RENEWAL_INTERVAL},
     kv::data_meter::DataMeter,
-    kv::keyspace::{PrefixCursor, Subscription},
-    routing::admission::Permit,
-    rows::{RowChanges, RowWrite, batch::RowBatch, staged_value},
+    rows::staged_value,
     shard::{
-        Accounts, IndexReader, KeyAnswer, KeyCount, MAX_PROGRAMS_PER_KEY, MAX_SCANNED_ANSWER_BYTES, PROGRAM, Phase,
-        Position, Remembered, SavedReply, ShardActivity, TEXT, Tally, Tenure, Ticked, VersionPage, VersionScan,
-        VersionedKey, keeps_counters, saved_parents,
+        Accounts, IndexReader, KeyCount, MAX_PROGRAMS_PER_KEY, MAX_SCANNED_ANSWER_BYTES, PROGRAM, Phase, Position,
+        Remembered, SavedReply, ShardActivity, TEXT, Tally, Tenure, Ticked, VersionPage, VersionScan, VersionedKey,
+        keeps_counters, saved_parents,
     },
     types::led_shard::LedShard,
 };

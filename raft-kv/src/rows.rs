@@ -156,8 +156,8 @@ impl Rows {
         self.heads().iter().map(|head| head.bytes).sum()
     }
 
-    /// Returns the changes that were stored since these rows were cloned from `before`.
-    #[doc(hidden)]
+    /// Returns the changes that were stored since these rows were cloned from `before`. Put them into the command that
+    /// [`KeyedValue::decide`](crate::KeyedValue::decide) returns, and apply them with [`Rows::with`].
     pub fn changes_since(self, before: &Self) -> Option<RowChanges> {
         let mut changed = *self.0.filter(|directory| directory.stamp != before.stamp())?;
         changed.heads.retain(|head| !before.heads().contains(head));
@@ -169,7 +169,6 @@ impl Rows {
     }
 
     /// Returns the rows after the changes. The changes must have been made to exactly these rows.
-    #[doc(hidden)]
     #[must_use]
     pub fn with(mut self, RowChanges { changed, is_compressed }: RowChanges) -> Self {
         let Directory { generation, stamp, heads, unwritten: RowBatch(mut writes) } = changed;
@@ -183,8 +182,8 @@ impl Rows {
         self
     }
 
-    /// Moves the writes to a table, and returns them.
-    #[doc(hidden)]
+    /// Moves the stored changes to a table, and returns them. A shard does this after each command. Call it only to run
+    /// commands without a shard, as in a test, and pass the table to [`Context::with_table`].
     pub fn write_to(&mut self, table: &mut Table, key: &str) -> RowBatch {
         let written = self.take_writes();
         written.write_to(table, &self.prefix(KeyHash::of(key)).unwrap_or_default());
@@ -205,14 +204,12 @@ impl Rows {
     }
 
     /// Identifies the content of the rows, even after a restore. It is 0 if nothing was ever stored.
-    #[doc(hidden)]
     pub fn stamp(&self) -> u64 {
         self.0.as_ref().map_or(0, |directory| directory.stamp)
     }
 
     /// Reads about `max_bytes` of rows for a backup, beginning at the position `from`. The first position is empty.
     /// Also returns the position of the next page.
-    #[doc(hidden)]
     pub fn page(&self, context: &Context<'_>, key: &str, from: &[u8], max_bytes: usize) -> (RowBatch, Option<Vec<u8>>) {
         let (Some(table), Some(prefix)) = (context.table(), self.prefix(KeyHash::of(key))) else {
             return Default::default();
@@ -230,7 +227,6 @@ impl Rows {
     }
 
     /// Returns a copy for a backup. If the rows have at most `max_bytes`, the copy contains them.
-    #[doc(hidden)]
     #[must_use]
     pub fn saved(&self, context: &Context<'_>, key: &str, max_bytes: u64) -> Self {
         let mut saved = self.clone();
@@ -241,14 +237,13 @@ impl Rows {
     }
 
     /// Returns how many rows a copy from [`Rows::saved`] is missing. They must be saved in pages.
-    #[doc(hidden)]
     pub fn missing(&self) -> u64 {
         self.0.as_ref().filter(|directory| directory.unwritten.is_empty()).map_or(0, |_| self.count())
     }
 
     /// Prepares a copy from [`Rows::saved`] to be stored. Returns `None` unless all its missing rows were staged with
-    /// `Keyspace::stage_rows`.
-    #[doc(hidden)]
+    /// [`Keyspace::stage_rows`](crate::Keyspace::stage_rows). A command can thus take over the rows of another key or
+    /// cluster.
     pub fn restored(mut self, context: &Context<'_>, key: &str) -> Option<Self> {
         let generation = match self.missing() {
             0 => draw_id(context, 0),
@@ -261,8 +256,7 @@ impl Rows {
         Some(self)
     }
 
-    /// The size of all rows if they are in memory.
-    #[doc(hidden)]
+    /// Returns the memory that all rows need while they are not on the disk, in bytes.
     pub fn memory_bytes(&self) -> u64 {
         self.bytes() + self.count() * OVERHEAD_BYTES_PER_ROW
     }
@@ -279,8 +273,8 @@ impl Rows {
         Some(Identity { generation: self.generation()?, stamp: self.stamp() })
     }
 
-    /// Distinguishes these rows from the key's other ones. Unlike the stamp, it stays the same when they change.
-    #[doc(hidden)]
+    /// Distinguishes these rows from the key's other ones. Unlike the [stamp](Rows::stamp), it stays the same when they
+    /// change. It is `None` if nothing was ever stored.
     pub fn generation(&self) -> Option<u64> {
         self.0.as_ref().map(|directory| directory.generation)
     }
@@ -339,8 +333,7 @@ impl RowChanges {
         self.growth_bytes(rows) > 0
     }
 
-    /// Returns how much larger the changes make these rows. The result is negative if the rows shrink.
-    #[doc(hidden)]
+    /// Returns how much the changes add to [`Rows::memory_bytes`]. The result is negative if the rows shrink.
     pub fn growth_bytes(&self, rows: &Rows) -> i64 {
         let size = |head: &Head| head.bytes + head.len * OVERHEAD_BYTES_PER_ROW;
         let replaced = rows.heads().iter().filter(|old| self.changed.heads.iter().any(|new| new.name == old.name));

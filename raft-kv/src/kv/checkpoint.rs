@@ -90,14 +90,12 @@ impl Kv {
     ///
     /// Returns `None` if the shards could not be paused at the same time. Checkpoints were added in version 3 of the
     /// cluster's data formats, so call this method only if all nodes support that version.
-    #[doc(hidden)]
     pub fn take_checkpoint(&self, without: Vec<String>, keep: Duration) -> Request<Option<Checkpoint>> {
         self.take_checkpoint_of(Selection::Without(without), keep)
     }
 
     /// Like [`Kv::take_checkpoint`], but runs `read` while all shards are paused, so that data outside the shards can
     /// be read as of the same moment. `read` gets a timeout. If it returns `None`, the attempt has failed.
-    #[doc(hidden)]
     pub fn take_checkpoint_with<T: Send + 'static>(
         &self,
         without: Vec<String>,
@@ -150,7 +148,6 @@ impl Kv {
 
     /// Makes a checkpoint expire after the duration `keep`, counted from now. A duration of zero deletes the
     /// checkpoint. If a shard does not answer, its part of the checkpoint may keep the previous expiry time.
-    #[doc(hidden)]
     pub fn keep_checkpoint(&self, checkpoint: Checkpoint, keep: Duration) -> Request<()> {
         self.keep_checkpoint_of(Selection::Without(Vec::new()), checkpoint, keep)
     }
@@ -192,7 +189,6 @@ impl Kv {
     }
 
     /// Whether the keyspace with this name was created before the checkpoint, according to this node's routing table.
-    #[doc(hidden)]
     pub fn is_in_checkpoint(&self, keyspace: &str, checkpoint: Checkpoint) -> bool {
         self.dispatcher.routing.get(keyspace).is_some_and(|route| route.id <= checkpoint.newest_keyspace)
     }

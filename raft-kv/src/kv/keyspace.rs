@@ -37,7 +37,7 @@ use crate::shard::{
 };
 
 pub use self::searching::Hits;
-pub use self::subscription::Subscription;
+pub use self::subscription::{Change, Subscription};
 pub use self::watch::{Watch, WatchedKey};
 pub use self::watch_prefix::{KeyChange, MAX_WATCHED_KEYS, PrefixWatch, PrefixWatchError};
 
@@ -103,7 +103,6 @@ impl<K: KeyedValue> Keyspace<K> {
     }
 
     /// Like [`Keyspace::range_of`], but returns the name of the shard's group.
-    #[doc(hidden)]
     pub fn group_of(&self, key: &str) -> Option<Arc<str>> {
         let route = self.dispatcher.routing.get(&self.name)?;
         route.shard(KeyHash::of(key)).map(|shard| shard.group.clone())
@@ -111,7 +110,6 @@ impl<K: KeyedValue> Keyspace<K> {
 
     /// Fails if every shard is so overloaded that it would immediately refuse a command of this
     /// [account](KeyedValue::account). A server can then refuse many commands without decoding them.
-    #[doc(hidden)]
     pub fn check_load(&self, account: &str, timeout: Duration) -> Result<(), NotHappened> {
         let route = self.dispatcher.routing.get(&self.name);
         let groups = route.iter().flat_map(|route| &route.shards).map(|shard| &*shard.group);
@@ -120,7 +118,6 @@ impl<K: KeyedValue> Keyspace<K> {
 
     /// Declares that commands may stall for the keys of these [groups](KeyedValue::group). Each group gets
     /// its own limit of commands in flight, so that other keys do not wait for it. Only a node's first call counts.
-    #[doc(hidden)]
     pub fn declare_slow(&self, groups: Vec<&'static str>) {
         let name = self.name.clone();
         self.dispatcher.admission.declare_slow(
@@ -134,14 +131,12 @@ impl<K: KeyedValue> Keyspace<K> {
 
     /// Waits until the shard of `key` has room for a command of `bytes` bytes. Every command does this automatically.
     /// If a part of the command could expire during the wait, call this method and then [`CommandRequest::admitted`].
-    #[doc(hidden)]
     pub async fn admit(&self, key: &str, bytes: usize, timeout: Duration) -> Result<Box<Permit>, KvError> {
         let account = K::account(key).unwrap_or_default();
         self.dispatcher.admit(self.target(key), (account, false), bytes, TimeLimit::new(timeout)).await.map(Box::new)
     }
 
     /// Like [`Keyspace::admit`], for one of many commands for which no user waits. They yield to all others.
-    #[doc(hidden)]
     pub async fn admit_bulk(&self, key: &str, bytes: usize, timeout: Duration) -> Result<Box<Permit>, KvError> {
         let account = K::account(key).unwrap_or_default();
         self.dispatcher.admit(self.target(key), (account, true), bytes, TimeLimit::new(timeout)).await.map(Box::new)
@@ -203,7 +198,6 @@ impl<K: KeyedValue> Keyspace<K> {
     /// Returns how long to wait until a key has room to remember the request with this `client` and `serial`. A key
     /// remembers only a limited number of requests, and gets room when old records expire. The result assumes that no
     /// other request takes the room first. It is `None` if the key already remembers this request.
-    #[doc(hidden)]
     pub fn time_until_room(&self, key: &str, client: &str, serial: u64) -> Request<Option<Duration>> {
         let (keyspace, key) = (self.clone(), key.to_owned());
         let once = Once { client: client.to_owned(), serial, fingerprint: 0 };
@@ -499,7 +493,6 @@ impl<K: KeyedValue> CommandRequest<K> {
     }
 
     /// Sends the command without waiting, because the caller has waited in [`Keyspace::admit`].
-    #[doc(hidden)]
     pub fn admitted(mut self, mut permit: Box<Permit>) -> Self {
         permit.begin_now();
         self.permit = Some(permit);

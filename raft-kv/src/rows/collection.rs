@@ -148,7 +148,6 @@ impl Collection {
     }
 
     /// Like [`Collection::put`], but never reads the disk. The row must not exist, or the totals become wrong.
-    #[doc(hidden)]
     pub fn put_new(&mut self, key: &[u8], value: &[u8]) -> Result<(), RowError> {
         self.check(key, value)?;
         debug_assert!(self.get(key).is_none(), "the row exists");
@@ -196,9 +195,9 @@ impl Collection {
         true
     }
 
-    /// Like `trim_first`, if all keys are big-endian `u64` numbers below the counter. If no number is
-    /// missing, a small trim needs no scan.
-    #[doc(hidden)]
+    /// Like [`Collection::trim_before`] with the key that follows the first `count` rows. If there is no such key,
+    /// changes nothing, and returns `false`. All keys must be big-endian `u64` numbers below the counter. If no number
+    /// is missing, a small trim needs no scan.
     pub fn trim_first_numbered(&mut self, count: u64) -> bool {
         let first = self.head.counter.saturating_sub(self.head.len);
         let size = |number: u64| self.get(&number.to_be_bytes()).map(|value| (size_of::<u64>() + value.len()) as u64);
@@ -215,8 +214,7 @@ impl Collection {
         self.trim_first(usize::try_from(count).unwrap_or(usize::MAX))
     }
 
-    /// The size of the changes that are not stored yet.
-    #[doc(hidden)]
+    /// The size of the changes that are not stored yet, in bytes.
     pub fn written_bytes(&self) -> usize {
         self.writes.0.len()
     }

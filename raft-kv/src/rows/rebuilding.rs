@@ -24,8 +24,8 @@ pub struct RowWrite<'a> {
 }
 
 impl Rows {
-    /// Passes each row that differs from `before` to `visit`. Returns the writes that undo these differences.
-    #[doc(hidden)]
+    /// Passes each row that the current command has changed since `before` to `visit`, for instance to describe it in a
+    /// history. Returns the writes that undo these changes.
     pub fn undo(
         &self,
         before: &Self,
@@ -50,14 +50,14 @@ impl Rows {
         undo
     }
 
-    /// Whether both directories refer to the same part of the table.
-    #[doc(hidden)]
+    /// Whether both have the same [generation](Rows::generation), so that one is an earlier state of the other.
     pub fn has_place_of(&self, other: &Self) -> bool {
         self.generation() == other.generation()
     }
 
-    /// Returns a draft with the totals of these rows, but without any row yet.
-    #[doc(hidden)]
+    /// Returns a *draft* with the totals of these rows, but without any row yet. Keep it in a field with the role
+    /// [`RowRole::Draft`](crate::RowRole::Draft), and [fill](Rows::fill) it over several commands. Once it has all
+    /// rows, let it replace the key's own ones.
     #[must_use]
     pub fn draft(&self, context: &Context<'_>) -> Self {
         let mut draft = self.clone();
@@ -67,7 +67,6 @@ impl Rows {
 
     /// Raises the counter of each collection to the one that it has in `later`, so that no number is used twice. The
     /// rows must not be stored yet. If they have a stamp, it stays, because a restore finds its staged rows by it.
-    #[doc(hidden)]
     pub fn keep_counters(&mut self, context: &Context<'_>, later: &Self) {
         for Head { name, id, counter, .. } in later.heads().iter().filter(|head| head.counter > 0) {
             // A missing collection gets a new id, because a draft may contain stray rows with the later one.
@@ -82,7 +81,6 @@ impl Rows {
     }
 
     /// Adds writes from [`Rows::page`] or [`Rows::undo`] to a draft. The totals stay the same.
-    #[doc(hidden)]
     pub fn fill(&mut self, context: &Context<'_>, writes: &RowBatch) {
         if let Some(directory) = &mut self.0 {
             directory.stamp = draw_id(context, directory.stamp);

@@ -8,14 +8,12 @@ use crate::keyed_value::KeyedValue;
 impl<K: KeyedValue> Shard<K> {
     /// Returns the keys that [`Shard::with_work`] misses because this replica has parked them. `after` is the last key
     /// of the previous page. While there are no such keys, repeated calls rarely read the disk.
-    #[doc(hidden)]
     pub fn parked_with_work(&self, after: Option<&str>, limit: usize) -> Vec<String> {
         self.keys().parked_with_work(after, limit)
     }
 
     /// Like [`Shard::value`], but the key may be parked. The returned function passes the present value to `read`. It
     /// may read the disk, so call it when the shard is unlocked.
-    #[doc(hidden)]
     pub fn read_later<'a, T, F: FnOnce(&K) -> T>(
         &self,
         key: &'a str,

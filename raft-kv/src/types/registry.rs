@@ -119,7 +119,6 @@ impl KeyedTypes {
 
     /// Makes the node's timeouts and hook calls depend on [`Kv::hold_while`](crate::Kv::hold_while). They all wait for
     /// that call. Values that merely expire are exempt.
-    #[doc(hidden)]
     pub fn with_hold(self) -> Self {
         Self { hold: Hold::until_checked(), ..self }
     }

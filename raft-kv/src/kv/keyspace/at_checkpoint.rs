@@ -26,9 +26,8 @@ const ITEMS_PER_QUERY: usize = 256;
 type SavedPage<A> = Scan<(A, Option<LogTime>)>;
 
 impl<K: KeyedValue> Keyspace<K> {
-    /// Like [`Keyspace::scan_with_deadlines`], but reads the checkpoint with this id. Returns `None` if the shard's
-    /// leader does not have the checkpoint.
-    #[doc(hidden)]
+    /// Like [`Keyspace::scan_with_deadlines`], but reads the [checkpoint](crate::Kv::take_checkpoint) with this id.
+    /// Returns `None` if the shard's leader does not have the checkpoint.
     pub fn scan_at(&self, id: u64, query: K::Query, from: Option<ScanCursor>) -> Request<Option<SavedPage<K::Answer>>> {
         let keyspace = self.clone();
         Request::new(DEFAULT_TIMEOUT, async move |limit| {
@@ -81,14 +80,12 @@ impl<K: KeyedValue> Keyspace<K> {
         Ok(self.dispatcher.query::<Shard<K>, _>(target, &query, TimeLimit::new(limit), read).await??)
     }
 
-    /// Returns the id of the keyspace, as a `ScanCursor` needs it.
-    #[doc(hidden)]
+    /// Returns the id of the keyspace, as a [`ScanCursor`] needs it.
     pub async fn id(&self, limit: Duration) -> Result<u64, KvError> {
         Ok(self.route(TimeLimit::new(limit)).await?.id)
     }
 
     /// Queries a key in the checkpoint `id`. Returns `None` if the checkpoint is lost, or does not have the key.
-    #[doc(hidden)]
     pub async fn query_at(
         &self,
         id: u64,
@@ -122,8 +119,8 @@ impl<K: KeyedValue> Keyspace<K> {
         self.send_for_backup(key, ShardCommand::Resume { id, keep_ms: keep.as_millis() as u64 }, limit).await
     }
 
-    /// Stores a page from `Rows::page`, so that `Rows::restored` finds it. A page may be stored twice.
-    #[doc(hidden)]
+    /// Stores a page from [`Rows::page`](crate::Rows::page), so that [`Rows::restored`](crate::Rows::restored) finds
+    /// it. `stamp` is that of the saved rows. A page may be stored twice. Unused pages are deleted after an hour.
     pub async fn stage_rows(&self, key: &str, stamp: u64, rows: RowBatch, limit: Duration) -> Result<(), KvError> {
         let page = StagedRows { key: key.to_owned(), stamp, rows };
         self.send_for_backup(key, ShardCommand::StageRows(Box::new(page)), limit).await

@@ -184,7 +184,6 @@ impl<K: KeyedValue> Keyspace<K> {
 
     /// Like [`Keyspace::scan`], but also returns the [deadline](KeyedValue::deadline) of each value. Fails if the
     /// shard's leader runs a program that is too old to support version 3 of the cluster's data formats.
-    #[doc(hidden)]
     pub fn scan_with_deadlines(
         &self,
         query: K::Query,
@@ -196,7 +195,6 @@ impl<K: KeyedValue> Keyspace<K> {
     /// Like [`Keyspace::scan`], but queries only keys that begin with `prefix`, and at most `limit` of them. If the
     /// query of one key fails, the other keys still get their answers. Fails if the shard's leader runs a program that
     /// is too old to support version 3 of the cluster's data formats.
-    #[doc(hidden)]
     pub fn scan_prefix(&self, prefix: &str, query: K::Query, from: PrefixCursor, limit: u32) -> Request<PrefixAnswers> {
         let (keyspace, prefix) = (self.clone(), prefix.to_owned());
         Request::new(DEFAULT_TIMEOUT, async move |time_limit| {

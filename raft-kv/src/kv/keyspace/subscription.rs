@@ -59,8 +59,8 @@ struct FollowerTask<K> {
 }
 
 impl<K: KeyedValue> Keyspace<K> {
-    /// Subscribes to the changes of a key.
-    #[doc(hidden)]
+    /// Subscribes to the changes of a key. Unlike [`Keyspace::watch`], a subscription leaves each read to you, so the
+    /// query may differ from one read to the next.
     pub fn subscribe(&self, key: &str) -> Subscription<K> {
         self.subscribe_to(Interest::Key(key.into()))
     }
@@ -74,7 +74,6 @@ impl<K: KeyedValue> Keyspace<K> {
 
     /// Runs a read of `key` that may be one of very many, as when all watches of a shard read after an election. Only
     /// some of them run at a time, so that they do not crowd out other requests.
-    #[doc(hidden)]
     pub async fn in_turn<T, E: From<KvError>, F: Future<Output = Result<T, E>>>(
         &self,
         key: &str,
