@@ -40,6 +40,7 @@ pub use self::versions::KeyedVersions;
 /// [`assert_replays`](crate::assert_replays) tests that old commands keep their results.
 ///
 /// A command replaces the value as a whole. So keep data that grows in [`Rows`].
+#[allow(unused_variables, reason = "the defaults ignore most arguments")]
 pub trait KeyedValue: Wire + Clone {
     /// The name of the type in keyspaces and in messages: 1 to 128 characters from `A-Z a-z 0-9 _ . -`. Never change
     /// it.
@@ -82,7 +83,6 @@ pub trait KeyedValue: Wire + Clone {
     /// Runs a command on the current value of the key. `current` is `None` if the key has no value. Implement this
     /// function or [`KeyedValue::command_in`].
     fn command(current: Option<&Self>, key: &str, command: Self::Command) -> Outcome<Self, Self::Reply> {
-        let _ = (current, key, command);
         panic!("the type `{}` has no `command`: implement it, or implement and call `command_in`", Self::NAME)
     }
 
@@ -96,7 +96,6 @@ pub trait KeyedValue: Wire + Clone {
     ///
     /// [`Value::version_in`]: rafted_value::Value::version_in
     fn version_in(forms: u32) -> u32 {
-        let _ = forms;
         Self::VERSION
     }
 
@@ -143,7 +142,6 @@ pub trait KeyedValue: Wire + Clone {
     /// }
     /// ```
     fn older<F: OlderForms<Self>>(version: u32, forms: F) -> F::Found {
-        let _ = version;
         forms.unknown()
     }
 
@@ -154,7 +152,6 @@ pub trait KeyedValue: Wire + Clone {
     /// ([`PolicyBuilder::missing_query_load`](crate::PolicyBuilder::missing_query_load)). Queries are not in the log,
     /// so only the leader of a shard knows their load.
     fn query_load(&self, query: &Self::Query) -> u32 {
-        let _ = query;
         1
     }
 
@@ -168,20 +165,17 @@ pub trait KeyedValue: Wire + Clone {
         key: &str,
         command: Self::Command,
     ) -> Outcome<Self, Self::Reply> {
-        let _ = context;
         Self::command(current, key, command)
     }
 
     /// Whether this command may exceed the shard's size limit for commands; see [`rafted_value::Value::may_be_large`].
     fn may_be_large(command: &Self::Command) -> bool {
-        let _ = command;
         false
     }
 
     /// Whether commands that were written with this [`KeyedValue::VERSION`] may share a log entry, which makes a busy
     /// shard faster. The rules of [`rafted_value::Value::shares_entries`] apply.
     fn shares_entries(version: u32) -> bool {
-        let _ = version;
         false
     }
 
@@ -227,7 +221,6 @@ pub trait KeyedValue: Wire + Clone {
     /// value `decide` saw. If the key has a different value by then, [`KeyedValue::command_in`] must change nothing and
     /// call [`Context::decide_again`].
     fn decide(deciding: &Deciding<'_, Self>, key: &str, command: Self::Command) -> Decided<Self> {
-        let _ = (deciding, key, command);
         Decided::Unchanged
     }
 
@@ -235,7 +228,6 @@ pub trait KeyedValue: Wire + Clone {
     /// command that contains this result. [`KeyedValue::command_in`] later runs that command. If the value has changed
     /// since the decision, `command_in` must return [`Outcome::refuse`]. The timeout is then decided again later.
     fn decide_timeout(deciding: &Deciding<'_, Self>, key: &str) -> Decided<Self> {
-        let _ = (deciding, key);
         Decided::Unchanged
     }
 
@@ -243,14 +235,12 @@ pub trait KeyedValue: Wire + Clone {
     /// keys. If the call exceeds the limit, `decide` is called again for the same command, with
     /// [`Deciding::is_overdue`] set.
     fn decision_limit(context: &Context<'_>) -> Duration {
-        let _ = context;
         Duration::from_secs(60)
     }
 
     /// Like [`KeyedValue::query`], but also gets a [`Context`]. The context has the environment, and the log time
     /// that a command would get now. Shards call this function; the default calls `query`.
     fn query_in(&self, context: &Context<'_>, key: &str, query: Self::Query) -> Self::Answer {
-        let _ = context;
         self.query(key, query)
     }
 
@@ -288,7 +278,6 @@ pub trait KeyedValue: Wire + Clone {
     /// its timeout panics or does not change the deadline. The next batch skips such keys, unless
     /// [`KeyedValue::RUNS_ON_LEADER`] is `false`: then 1,000 of them block all later timeouts of their shard.
     fn timeout(context: &Context<'_>, current: &Self, key: &str) -> Outcome<Self, ()> {
-        let _ = (context, current, key);
         if Self::EXPIRY.is_some() { Outcome::remove(()) } else { Outcome::keep(()) }
     }
 
@@ -318,7 +307,7 @@ pub trait KeyedValue: Wire + Clone {
     /// Returns the key's *group*: the name under which its history and its indexes are switched on. A key without a
     /// group has neither. By default, all keys of a type with a [`KeyedValue::HISTORY`] are in the group `""`. The
     /// result must depend on the key alone, and must never change for a key that has a history.
-    fn group(_key: &str) -> Option<&str> {
+    fn group(key: &str) -> Option<&str> {
         Self::HISTORY.and(Some(""))
     }
 
@@ -326,7 +315,6 @@ pub trait KeyedValue: Wire + Clone {
     /// [`Keyspace::count_by_account`](crate::Keyspace::count_by_account) counts the key. The result must depend on the
     /// key alone.
     fn account(key: &str) -> Option<&str> {
-        let _ = key;
         None
     }
 }

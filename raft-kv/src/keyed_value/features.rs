@@ -1,5 +1,6 @@
 //! The optional features of a value type `K`. Each is a trait. You implement it for a unit struct, and name that struct
 //! in a constant of [`KeyedValue`]. The functions must be pure, like those of `KeyedValue`.
+#![allow(unused_variables, reason = "the defaults ignore most arguments")]
 
 use std::time::Duration;
 
@@ -41,31 +42,31 @@ pub trait Recording<K: KeyedValue> {
         current: Option<&K>,
         key: &str,
         command: K::Command,
-        _recorder: &mut Recorder,
+        recorder: &mut Recorder,
     ) -> Outcome<K, K::Reply> {
         K::command_in(context, current, key, command)
     }
 
     /// Replaces [`KeyedValue::timeout`].
-    fn timeout(&self, context: &Context<'_>, current: &K, key: &str, _recorder: &mut Recorder) -> Outcome<K, ()> {
+    fn timeout(&self, context: &Context<'_>, current: &K, key: &str, recorder: &mut Recorder) -> Outcome<K, ()> {
         K::timeout(context, current, key)
     }
 
     /// Returns the entry for a value that [`Keyspace::remove_prefix`](crate::Keyspace::remove_prefix) removes.
-    fn removal_entry(&self, _context: &Context<'_>, _current: &K, _key: &str) -> Option<HistoryEntry> {
+    fn removal_entry(&self, context: &Context<'_>, current: &K, key: &str) -> Option<HistoryEntry> {
         None
     }
 
     /// Answers [`Keyspace::read_history`](crate::Keyspace::read_history), usually with a
     /// [`HistoryReader`](crate::HistoryReader). `times` has the time of the query, and [`Recorder::earliest`].
     /// [`Keyspace::history`](crate::Keyspace::history) works only with the default.
-    fn read(&self, context: &Context<'_>, times: Times, _current: Option<&K>, key: &str, query: &[u8]) -> Vec<u8> {
+    fn read(&self, context: &Context<'_>, times: Times, current: Option<&K>, key: &str, query: &[u8]) -> Vec<u8> {
         read_page(context, (K::group(key).unwrap_or_default(), key), times.1, query)
     }
 
     /// Wakes the task that computes missing terms. Each replica calls this during a command that may have left it with
     /// unindexed keys, so the function must neither block nor panic.
-    fn on_unindexed(&self, _context: &Context<'_>) {}
+    fn on_unindexed(&self, context: &Context<'_>) {}
 }
 
 /// The time of a query, and the time after which a history has all changes.
@@ -105,7 +106,7 @@ pub trait RemoteQueries<K: KeyedValue> {
     /// Returns the permit that a query needs, if any. The query waits for it without a thread. This covers single keys,
     /// prefix scans and pages of indexes. `owners` has the [account](KeyedValue::account) and the
     /// [group](KeyedValue::group) of the keys. A name is empty if the keys have none, or different ones.
-    fn permit(&self, _context: &Context<'_>, _owners: (&str, &str), _query: &K::Query) -> Option<PendingPermit> {
+    fn permit(&self, context: &Context<'_>, owners: (&str, &str), query: &K::Query) -> Option<PendingPermit> {
         None
     }
 
@@ -123,11 +124,11 @@ pub trait RemoteQueries<K: KeyedValue> {
     /// values as it likes, and returns answers for some of the first. The page continues to the last of these.
     fn answer_page(
         &self,
-        _context: &Context<'_>,
-        _now: LogTime,
-        _group: &str,
-        _query: K::Query,
-        _values: &mut dyn Iterator<Item = (String, K)>,
+        context: &Context<'_>,
+        now: LogTime,
+        group: &str,
+        query: K::Query,
+        values: &mut dyn Iterator<Item = (String, K)>,
     ) -> Vec<(String, K::Answer)> {
         Vec::new()
     }
@@ -146,7 +147,7 @@ pub trait RemoteQueries<K: KeyedValue> {
 
     /// Reads a monotonic clock, with which a shard limits the time for one page of
     /// [`Keyspace::scan_prefix`](crate::Keyspace::scan_prefix). With the default, only the size of a page is limited.
-    fn clock(&self, _context: &Context<'_>) -> Duration {
+    fn clock(&self, context: &Context<'_>) -> Duration {
         Duration::ZERO
     }
 }
@@ -155,24 +156,24 @@ pub trait RemoteQueries<K: KeyedValue> {
 pub trait RequestRules<K: KeyedValue> {
     /// Whether this command is sent even if the shard is overloaded, because it finishes work that was accepted before.
     /// Its sender must limit the number of such commands.
-    fn finishes_work(&self, _command: &K::Command) -> bool {
+    fn finishes_work(&self, command: &K::Command) -> bool {
         false
     }
 
     /// Whether a command has failed, although it counts as run. If a request is part of a sequence
     /// (`CommandRequest::in_sequence`), its key keeps only such a reply.
-    fn is_failure(&self, _reply: &K::Reply) -> bool {
+    fn is_failure(&self, reply: &K::Reply) -> bool {
         false
     }
 
     /// Returns the reply for the retry of a request that was refused, if only the [`Recorder::refusal`] is left.
-    fn refusal_of_kind(&self, _kind: u8) -> Option<K::Reply> {
+    fn refusal_of_kind(&self, kind: u8) -> Option<K::Reply> {
         None
     }
 
     /// Whether the client with this name has rising serials. From forms 7 on, each request of any other client is
     /// remembered alone, so its serial is never too old.
-    fn is_numbered(&self, _client: &str) -> bool {
+    fn is_numbered(&self, client: &str) -> bool {
         true
     }
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
 use rafted_value::error::{NotHappened, UnknownOutcome};
-use rafted_value::{CommandError, awaited};
+use rafted_value::{CommandError, Wire, awaited, encode_to_vec};
 
 pub use self::idempotency_key::IdempotencyKey;
 pub use self::many::{PrefixCursor, Scan, ScanCursor};
@@ -178,11 +178,11 @@ impl<K: KeyedValue> Keyspace<K> {
                     let limit = keys_to_request(left, range);
                     ShardQuery::List { prefix: prefix.clone(), after: after.clone(), limit }
                 };
-                let pages = keyspace.query_all_shards(limit, query, |answer| match answer {
+                let pages = keyspace.query_shards(BTreeMap::new(), limit, query, |answer| match answer {
                     ShardAnswer::Keys { range, keys, more } => Some((range, Page { keys, more })),
                     _ => None,
                 });
-                let page = merge(pages.await?, left);
+                let page = merge(pages.await?.into_values().collect(), left);
                 // `merge` returns at most `left` keys, so this cannot underflow.
                 left -= page.keys.len() as u32;
                 after = page.keys.last().cloned().or(after);
@@ -245,12 +245,12 @@ impl<K: KeyedValue> Keyspace<K> {
         let keyspace = self.clone();
         Request::new(DEFAULT_TIMEOUT, async move |limit| {
             let query = |_| ShardQuery::Accounts;
-            let accounts = keyspace.query_all_shards(limit, query, |answer| match answer {
+            let accounts = keyspace.query_shards(BTreeMap::new(), limit, query, |answer| match answer {
                 ShardAnswer::Accounts(accounts) => Some((accounts.range, accounts.counts)),
                 _ => None,
             });
             let mut sum = BTreeMap::new();
-            for (account, count) in accounts.await?.into_iter().flatten() {
+            for (account, count) in accounts.await?.into_values().flatten() {
                 *sum.entry(account).or_insert(0) += count;
             }
             Ok(sum)
@@ -290,19 +290,10 @@ impl<K: KeyedValue> Keyspace<K> {
         self.dispatcher.route(&self.name, K::NAME, limit).await
     }
 
-    /// Queries all shards, and retries until the answers cover every hash once. `take` unpacks one answer into its hash
-    /// range and its content. `take` returns `None` if the answer is of an unexpected kind.
-    async fn query_all_shards<T>(
-        &self,
-        limit: TimeLimit,
-        query: impl Fn(HashRange) -> ShardQuery<K::Query>,
-        take: impl Fn(ShardAnswer<K::Answer>) -> Option<(HashRange, T)>,
-    ) -> Result<Vec<T>, KvError> {
-        Ok(self.query_other_shards(BTreeMap::new(), limit, query, take).await?.into_values().collect())
-    }
-
-    /// Like [`Self::query_all_shards`], but adds to the answers in `covered`, whose hash ranges must not overlap.
-    async fn query_other_shards<T>(
+    /// Queries shards, and retries until the answers cover every hash once. `covered` has the answers that are already
+    /// known, whose hash ranges must not overlap. `take` unpacks one answer into its hash range and its content, and
+    /// returns `None` if the answer is of an unexpected kind.
+    async fn query_shards<T>(
         &self,
         mut covered: BTreeMap<HashRange, T>,
         limit: TimeLimit,
@@ -597,6 +588,10 @@ fn merge(pages: Vec<Page>, limit: u32) -> Page {
 
 fn malformed(reason: impl ToString) -> KvError {
     NotHappened::Malformed(reason.to_string()).into()
+}
+
+fn encode_query<Q: Wire>(query: &Q) -> Result<Vec<u8>, KvError> {
+    encode_to_vec(query).map_err(malformed)
 }
 
 fn mismatch() -> KvError {

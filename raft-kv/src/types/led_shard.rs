@@ -52,19 +52,6 @@ impl<K: KeyedValue> LedShard<K> {
         self.replica.read(read)
     }
 
-    /// The number of keys that are due at `now`, counted up to
-    /// [`MAX_KEYS_PER_REQUEST`](crate::limits::MAX_KEYS_PER_REQUEST). A key stays due until a tick runs its timeout
-    /// ([`LedShard::propose_tick`]). If no tick is proposed, the timeouts never run, but the shard otherwise works
-    /// normally.
-    pub fn due(&self, now: LogTime) -> u32 {
-        self.read(|shard, _| shard.due(now)).unwrap_or(0)
-    }
-
-    /// The earliest deadline of all keys.
-    pub fn next_deadline(&self) -> Option<LogTime> {
-        self.read(|shard, _| shard.next_deadline()).flatten()
-    }
-
     /// Up to `limit` keys for which the leader has work to do ([`KeyedValue::has_work`](crate::KeyedValue::has_work)).
     pub fn with_work(&self, limit: usize) -> Vec<String> {
         self.read(|shard, _| shard.with_work(limit)).unwrap_or_default()

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rafted_value::error::NotHappened;
 use rafted_value::{LogTime, WireError, decode, encode_to_vec};
 
-use super::{Keyspace, Scan, ScanCursor, error_after_changes};
+use super::{Keyspace, Scan, ScanCursor, encode_query, error_after_changes};
 use crate::error::KvError;
 use crate::hash::{HashRange, KeyHash, fingerprint};
 use crate::keyed_value::KeyedValue;
@@ -31,7 +31,7 @@ impl<K: KeyedValue> Keyspace<K> {
     pub fn scan_at(&self, id: u64, query: K::Query, from: Option<ScanCursor>) -> Request<Option<SavedPage<K::Answer>>> {
         let keyspace = self.clone();
         Request::new(DEFAULT_TIMEOUT, async move |limit| {
-            let query = Some(encode_to_vec(&query).map_err(|error| NotHappened::Malformed(error.to_string()))?);
+            let query = Some(encode_query(&query)?);
             let ScanCursor { keyspace_id, lower, after } = match from {
                 Some(from) => from,
                 None => ScanCursor { keyspace_id: keyspace.route(limit).await?.id, lower: KeyHash(0), after: None },
@@ -68,7 +68,7 @@ impl<K: KeyedValue> Keyspace<K> {
         query: K::Query,
         limit: Duration,
     ) -> Result<Option<VersionPage>, KvError> {
-        let query = encode_to_vec(&query).map_err(|error| NotHappened::Malformed(error.to_string()))?;
+        let query = encode_query(&query)?;
         let target = Target { hash: scan.first_hash(), ..self.target("") };
         let read = CheckpointRead::Versions(Box::new((scan, query)));
         let query = ShardQuery::AtCheckpoint(Box::new(CheckpointQuery { id, from: target.hash, read }));
@@ -93,7 +93,7 @@ impl<K: KeyedValue> Keyspace<K> {
         query: K::Query,
         limit: Duration,
     ) -> Result<Option<K::Answer>, KvError> {
-        let query = encode_to_vec(&query).map_err(|error| NotHappened::Malformed(error.to_string()))?;
+        let query = encode_query(&query)?;
         let read = CheckpointRead::Get { key: key.to_owned(), query };
         let query = ShardQuery::AtCheckpoint(Box::new(CheckpointQuery { id, from: KeyHash::of(key), read }));
         let read = unpack! {

@@ -14,10 +14,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
+use rafted_value::LogTime;
 use rafted_value::error::NotHappened;
-use rafted_value::{LogTime, encode};
 
-use super::{CheckedRun, Keyspace, MAX_SHARDS_AT_ONCE, error_after_changes, worst_error};
+use super::{CheckedRun, Keyspace, MAX_SHARDS_AT_ONCE, encode_query, error_after_changes, worst_error};
 use crate::error::KvError;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
@@ -148,7 +148,7 @@ impl<K: KeyedValue> Keyspace<K> {
     ) -> Request<T> {
         let keyspace = self.clone();
         Request::new(DEFAULT_TIMEOUT, async move |limit| {
-            let query = encode(&query).map_err(|error| NotHappened::Malformed(error.to_string()))?;
+            let query = encode_query(&query)?;
             let route = keyspace.route(limit).await?;
             let pass = Pass { keyspace: route.id, limit, has_deadlines: false };
             let mut waiting: Vec<RangeCursor> =
@@ -198,7 +198,7 @@ impl<K: KeyedValue> Keyspace<K> {
     pub fn scan_prefix(&self, prefix: &str, query: K::Query, from: PrefixCursor, limit: u32) -> Request<PrefixAnswers> {
         let (keyspace, prefix) = (self.clone(), prefix.to_owned());
         Request::new(DEFAULT_TIMEOUT, async move |time_limit| {
-            let query = encode(&query).map_err(|error| NotHappened::Malformed(error.to_string()))?.to_vec();
+            let query = encode_query(&query)?;
             let (lower, after) = match from {
                 PrefixCursor::AtHash(hash) => (hash, None),
                 PrefixCursor::AfterKey(key) => (KeyHash::of(&key), Some(key)),
@@ -221,7 +221,7 @@ impl<K: KeyedValue> Keyspace<K> {
     ) -> Request<Scan<T>> {
         let keyspace = self.clone();
         Request::new(DEFAULT_TIMEOUT, async move |limit| {
-            let query = encode(&query).map_err(|error| NotHappened::Malformed(error.to_string()))?;
+            let query = encode_query(&query)?;
             let from = match from {
                 Some(from) => from,
                 None => ScanCursor { keyspace_id: keyspace.route(limit).await?.id, lower: KeyHash(0), after: None },

@@ -11,11 +11,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rafted_value::encode_to_vec;
-use rafted_value::error::NotHappened;
-
 use super::sorted::{Sorted, first};
-use super::{Keyspace, keys_to_request, mismatch};
+use super::{Keyspace, encode_query, keys_to_request, mismatch};
 use crate::error::KvError;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
@@ -59,7 +56,7 @@ impl<K: KeyedValue> Keyspace<K> {
         mut has_room: impl FnMut(usize) -> bool + Send + 'static,
     ) -> Request<Option<Hits>> {
         let (keyspace, limit) = (self.clone(), limit.clamp(1, MAX_KEYS_PER_REQUEST));
-        let query = query.as_ref().map(Self::encode_query).transpose();
+        let query = query.as_ref().map(encode_query).transpose();
         Request::new(DEFAULT_TIMEOUT, async move |time| {
             let (query, mut hits, mut bytes) = (query?, Vec::new(), 0);
             for _ in 0..MAX_ROUNDS {
@@ -126,7 +123,7 @@ impl<K: KeyedValue> Keyspace<K> {
     #[doc(hidden)]
     pub fn indexed_keys(&self, prefix: &str, after: Option<&str>, limit: u32, query: K::Query) -> Request<IndexedKeys> {
         let (keyspace, of, after) = (self.clone(), KeySet::Prefix(prefix.to_owned()), after.map(str::to_owned));
-        let (limit, query) = (limit.clamp(1, MAX_KEYS_PER_REQUEST), Self::encode_query(&query));
+        let (limit, query) = (limit.clamp(1, MAX_KEYS_PER_REQUEST), encode_query(&query));
         Request::new(DEFAULT_TIMEOUT, async move |time| {
             let query = IndexQuery::Keys { of, after, limit, query: query? };
             merge_keys(keyspace.ask_indexes(BTreeMap::new(), query, time).await?, limit)
@@ -175,15 +172,11 @@ impl<K: KeyedValue> Keyspace<K> {
             }
             ShardQuery::Index(Box::new(query))
         };
-        let answers = self.query_other_shards(known, time, for_shard, |answer| match answer {
+        let answers = self.query_shards(known, time, for_shard, |answer| match answer {
             ShardAnswer::Index(answer) => Some((answer.range(), *answer)),
             _ => None,
         });
         answers.await
-    }
-
-    fn encode_query(query: &K::Query) -> Result<Vec<u8>, KvError> {
-        encode_to_vec(query).map_err(|error| NotHappened::Malformed(error.to_string()).into())
     }
 }
 
