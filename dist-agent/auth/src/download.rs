@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use axum::http::Uri;
+use checked_locks::{Published, Subscription};
 use dist_agent_api::Location;
 use dist_agent_client::https;
 use dist_agent_core::node_support::text_file::{self, FileError};
 use jsonwebtoken::Algorithm;
 use raft_kv::run_blocking;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use ureq::Proxy;
@@ -44,7 +45,7 @@ pub(super) struct Source {
 
 /// Dropping this ends the fetches.
 pub(super) struct Download {
-    status: watch::Receiver<Status>,
+    status: Subscription<Status>,
     wanted: Arc<Notify>,
     _task: JoinSet<()>,
 }
@@ -123,23 +124,23 @@ impl Download {
     fn with(source: Source, copy: Option<PathBuf>, fetch: impl Fetch) -> Self {
         let stored = copy.as_deref().and_then(|path| text_file::read(path).ok()).unwrap_or_default();
         let keys = key_set(&stored, source.only).unwrap_or_default();
-        let (sender, status) = watch::channel(Status { keys, changes: 0, latest: None, failing: None });
+        let (sender, status) = Published::channel(Status { keys, changes: 0, latest: None, failing: None });
         let (wanted, mut task) = (Arc::new(Notify::new()), JoinSet::new());
         task.spawn(Fetcher { source, copy, stored, status: sender }.run(fetch, wanted.clone()));
         Self { status, wanted, _task: task }
     }
 
     pub(super) fn keys(&self) -> Keys {
-        self.status.borrow().keys.clone()
+        self.status.read(|status| status.keys.clone())
     }
 
     pub(super) fn changes(&self) -> u64 {
-        self.status.borrow().changes
+        self.status.read(|status| status.changes)
     }
 
     pub(super) fn failing(&self) -> Option<Failing> {
-        let status = self.status.borrow();
-        status.failing.clone().filter(|failing| failing.count >= MIN_REPORTED_FAILURES || status.keys.is_empty())
+        let (failing, has_no_keys) = self.status.read(|status| (status.failing.clone(), status.keys.is_empty()));
+        failing.filter(|failing| failing.count >= MIN_REPORTED_FAILURES || has_no_keys)
     }
 
     /// Whether the provider may have keys that this node could not fetch.
@@ -150,7 +151,7 @@ impl Download {
     /// Asks for a fetch. Waits for it only if it runs or can begin now, so that strangers' tokens rarely wait.
     pub(super) async fn refresh(&self) {
         let mut status = self.status.clone();
-        let before = status.borrow_and_update().latest;
+        let before = status.read(|status| status.latest);
         self.wanted.notify_one();
         if before.is_none_or(|(began, runs)| runs || began.elapsed() >= MIN_INTERVAL) {
             let has_ended = |now: &Status| now.latest != before && now.latest.is_some_and(|(_, runs)| !runs);
@@ -169,7 +170,7 @@ struct Fetcher {
     copy: Option<PathBuf>,
     /// The content of `copy`.
     stored: String,
-    status: watch::Sender<Status>,
+    status: Published<Status>,
 }
 
 impl Fetcher {
@@ -218,7 +219,7 @@ impl Fetcher {
             let (since, count) = before.map_or((SystemTime::now(), 0), |before| (before.since, before.count));
             status.failing = Some(Failing { since, reason, count: count.saturating_add(1), has_set });
         });
-        self.status.borrow().failing.as_ref().map_or(0, |failing| failing.count)
+        self.status.read(|status| status.failing.as_ref().map_or(0, |failing| failing.count))
     }
 
     /// If this fails, the next fetch tries again.

@@ -3,9 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use checked_locks::Mutex;
+use checked_locks::{Mutex, Subscription};
 use dist_agent_core::node_support::text_file::{self, FileError};
-use tokio::sync::watch;
 
 use super::Clients;
 use super::key_sets::KeySets;
@@ -13,11 +12,7 @@ use crate::followed_file;
 
 /// Reads the clients, and reads them again whenever the file or a signer's `jwks_file` changes. Fetched keys are
 /// also kept in `data_dir`. `node` is the name of this node.
-pub fn follow(
-    path: PathBuf,
-    data_dir: Option<PathBuf>,
-    node: &str,
-) -> Result<watch::Receiver<Arc<Clients>>, FileError> {
+pub fn follow(path: PathBuf, data_dir: Option<PathBuf>, node: &str) -> Result<Subscription<Arc<Clients>>, FileError> {
     let node = node.to_owned();
     let jwks_files = |clients: &Arc<Clients>| clients.key_sets.files();
     let key_sets = Arc::new(Mutex::new(KeySets::new(data_dir)));
@@ -64,10 +59,10 @@ mod tests {
         assert!(follow(path.clone(), None, "n1").unwrap_err().to_string().contains("the certificate of the node n1"));
         write(&client("a"));
         let mut clients = follow(path.clone(), None, "n1").unwrap();
-        assert!(clients.borrow_and_update().by_certificate("a").is_some());
+        assert!(clients.get_and_update().by_certificate("a").is_some());
         write(&client("b"));
         clients.changed().await.unwrap();
-        let clients = clients.borrow();
+        let clients = clients.get();
         assert!(clients.by_certificate("b").is_some() && clients.by_certificate("a").is_none());
     }
 
@@ -84,23 +79,23 @@ mod tests {
             let key = serde_json::json!({"kid": id, "kty": "OKP", "crv": "Ed25519", "x": "A".repeat(43)});
             write("keys", &format!("\u{feff}{{\"keys\": [{key}]}}\r\n"));
             tokio::time::sleep(Duration::from_secs(10)).await;
-            assert_eq!(clients.borrow().signers["p"].keys()[0].0.as_deref(), Some(id));
-            assert_eq!(clients.borrow().key_sets.files().error, None, "n1");
+            assert_eq!(clients.get().signers["p"].keys()[0].0.as_deref(), Some(id));
+            assert_eq!(clients.get().key_sets.files().error, None, "n1");
 
             write("keys", "<html>");
             write("clients.toml", &(client.replace("'a'", &format!("'{id}'")) + signer));
             tokio::time::sleep(Duration::from_secs(10)).await;
-            let known = clients.borrow_and_update().clone();
+            let known = clients.get_and_update();
             assert!(known.by_certificate(id).is_some() && known.by_certificate("a").is_none());
             assert_eq!(known.signers["p"].keys()[0].0.as_deref(), Some(id));
             assert!(known.key_sets.files().error.unwrap().contains("not JSON"));
             tokio::time::sleep(Duration::from_secs(10)).await;
-            assert!(!clients.has_changed().unwrap(), "retries must not wake the streams");
+            assert!(!clients.has_changed(), "retries must not wake the streams");
         }
         write("keys", r#"{"keys": []}"#);
         tokio::time::sleep(Duration::from_secs(10)).await;
-        assert!(clients.borrow().signers["p"].keys().is_empty(), "an empty set withdraws the last key");
-        assert!(clients.borrow().key_sets.files().error.unwrap().contains("no public key"));
+        assert!(clients.get().signers["p"].keys().is_empty(), "an empty set withdraws the last key");
+        assert!(clients.get().key_sets.files().error.unwrap().contains("no public key"));
     }
 
     #[cfg(unix)]
@@ -120,10 +115,10 @@ mod tests {
         allow(0o644);
         write("token = \"0123456789abcdeX\"");
         tokio::time::sleep(Duration::from_secs(5)).await;
-        assert!(clients.borrow_and_update().by_token(b"0123456789abcdef").is_some());
+        assert!(clients.get_and_update().by_token(b"0123456789abcdef").is_some());
         allow(0o600);
         clients.changed().await.unwrap();
-        assert!(clients.borrow().by_token(b"0123456789abcdeX").is_some());
+        assert!(clients.get().by_token(b"0123456789abcdeX").is_some());
         allow(0o644);
         write(&format!("sha256 = \"{}\"", "0".repeat(64)));
         follow(path.clone(), None, "n1").unwrap();

@@ -6,8 +6,7 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use checked_locks::Mutex;
-use tokio::sync::watch;
+use checked_locks::{Mutex, Published, Subscription};
 use tokio::task::spawn_blocking;
 
 /// How often the files are read. Changes are detected by comparing their contents. Comparing modification times would
@@ -33,7 +32,7 @@ pub fn follow<T, E>(
     what: &'static str,
     files: Vec<PathBuf>,
     make: impl Fn() -> Result<T, E> + Clone + Send + 'static,
-) -> Result<watch::Receiver<T>, E>
+) -> Result<Subscription<T>, E>
 where
     T: Send + Sync + 'static,
     E: Display + Send + 'static,
@@ -43,16 +42,16 @@ where
 
 /// Makes a value from two followed ones, and makes it again whenever one of them changes.
 pub fn combine<A, B, T>(
-    mut first: watch::Receiver<A>,
-    mut second: watch::Receiver<B>,
+    mut first: Subscription<A>,
+    mut second: Subscription<B>,
     make: fn(&A, &B) -> T,
-) -> watch::Receiver<T>
+) -> Subscription<T>
 where
-    A: Send + Sync + 'static,
-    B: Send + Sync + 'static,
+    A: Clone + Send + Sync + 'static,
+    B: Clone + Send + Sync + 'static,
     T: Send + Sync + 'static,
 {
-    let (made, watching) = watch::channel(make(&first.borrow_and_update(), &second.borrow_and_update()));
+    let (made, watching) = Published::channel(make(&first.get_and_update(), &second.get_and_update()));
     tokio::spawn(async move {
         loop {
             tokio::select! {
@@ -60,7 +59,7 @@ where
                 Ok(()) = second.changed() => {}
                 () = made.closed() => return,
             }
-            made.send_replace(make(&first.borrow_and_update(), &second.borrow_and_update()));
+            made.send_replace(make(&first.get_and_update(), &second.get_and_update()));
         }
     });
     watching
@@ -83,7 +82,7 @@ pub(crate) fn follow_with_named<T, E>(
     files: Vec<PathBuf>,
     named: fn(&T) -> NamedFiles,
     make: impl Fn() -> Result<T, E> + Clone + Send + 'static,
-) -> Result<watch::Receiver<T>, E>
+) -> Result<Subscription<T>, E>
 where
     T: Send + Sync + 'static,
     E: Display + Send + 'static,
@@ -91,7 +90,7 @@ where
     // Read the files before calling `make`. If a file changes between these two steps, the next comparison then detects
     // the change.
     let used = contents(&files, 0);
-    let (made, watching) = watch::channel(make()?);
+    let (made, watching) = Published::channel(make()?);
     tokio::spawn(read_again(what, files, named, used, make, made));
     Ok(watching)
 }
@@ -102,7 +101,7 @@ async fn read_again<T, E>(
     named: fn(&T) -> NamedFiles,
     mut used: Contents,
     make: impl Fn() -> Result<T, E> + Clone + Send + 'static,
-    made: watch::Sender<T>,
+    made: Published<T>,
 ) where
     T: Send + 'static,
     E: Display + Send + 'static,
@@ -114,7 +113,7 @@ async fn read_again<T, E>(
             () = tokio::time::sleep(INTERVAL) => {}
             () = made.closed() => return,
         }
-        let NamedFiles { paths, changes, .. } = named(&made.borrow());
+        let NamedFiles { paths, changes, .. } = made.read(named);
         let (to_read, make) = ([files.clone(), paths].concat(), make.clone());
         // `spawn_blocking` fails only when the runtime shuts down.
         let Ok(now) = spawn_blocking(move || contents(&to_read, changes)).await else { return };
@@ -179,11 +178,11 @@ mod tests {
         write(0, "1");
         write(1, "2");
         let mut number = follow("numbers", files.to_vec(), make).unwrap();
-        assert_eq!(*number.borrow(), 12);
+        assert_eq!(number.get(), 12);
         let mut becomes = async |expected: u32| {
             number.wait_for(|number| *number == expected).await.unwrap();
             tokio::time::sleep(INTERVAL * 4).await;
-            assert_eq!(*number.borrow(), expected);
+            assert_eq!(number.get(), expected);
         };
         write(1, "3");
         becomes(13).await;

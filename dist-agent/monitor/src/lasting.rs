@@ -93,7 +93,7 @@ impl Lasting {
 /// One node surveys the whole cluster: among the reachable nodes with the newest program, the one with the lowest name.
 /// If that is this node, returns the reachable nodes.
 fn surveyed_nodes(fleet: &Fleet) -> Option<BTreeSet<String>> {
-    let list = fleet.watch_nodes().borrow().clone();
+    let list = fleet.subscribe_nodes().get();
     let nodes = list.nodes.iter().filter(|node| node.unreachable_since.is_none() && node.info.state != NodeState::Dead);
     let reachable = BTreeSet::from_iter(nodes.map(|node| node.info.name.clone()));
     let candidates = fleet.upgrade().nodes.into_iter().filter(|node| reachable.contains(&node.name));

@@ -18,11 +18,10 @@ pub mod serving;
 
 use std::sync::{Arc, OnceLock};
 
-use checked_locks::Mutex;
+use checked_locks::{Mutex, Subscription};
 use dist_agent_app::pool::Pool;
 use dist_agent_auth::Clients;
 use raft_fleet::Fleet;
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use self::measuring::history::TimeLine;
@@ -40,10 +39,10 @@ pub struct Monitor {
     /// The node's open streams.
     pub streams: StreamLimit,
     /// `None` before the node begins serving, and after it has stopped.
-    serving: watch::Receiver<Option<Arc<Serving>>>,
+    serving: Subscription<Option<Arc<Serving>>>,
     fleet: OnceLock<Fleet>,
     /// The file of `--tokens`, if there is one.
-    clients: OnceLock<watch::Receiver<Arc<Clients>>>,
+    clients: OnceLock<Subscription<Arc<Clients>>>,
     /// The runners of `--app`.
     app: Option<Arc<Pool>>,
     events: events::Events,
@@ -55,7 +54,7 @@ pub struct Monitor {
 
 impl Monitor {
     /// Makes the monitor of a node. `app` has the runners of `--app`.
-    pub fn new(serving: watch::Receiver<Option<Arc<Serving>>>, app: Option<Arc<Pool>>, max_streams: usize) -> Self {
+    pub fn new(serving: Subscription<Option<Arc<Serving>>>, app: Option<Arc<Pool>>, max_streams: usize) -> Self {
         Self {
             streams: StreamLimit::new(max_streams),
             serving,
@@ -77,7 +76,7 @@ impl Monitor {
     }
 
     /// Also reports the problems with the keys of these clients' signers.
-    pub fn set_clients(&self, clients: watch::Receiver<Arc<Clients>>) {
+    pub fn set_clients(&self, clients: Subscription<Arc<Clients>>) {
         let _ = self.clients.set(clients);
     }
 
@@ -87,6 +86,6 @@ impl Monitor {
     }
 
     fn serving(&self) -> Option<Arc<Serving>> {
-        self.serving.borrow().clone()
+        self.serving.get()
     }
 }

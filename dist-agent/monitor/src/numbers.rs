@@ -33,7 +33,7 @@ impl Monitor {
     pub async fn stats(&self, serving: &Serving, after: Option<u64>, timeout: Duration) -> Stats {
         let fleet = serving.fleet();
         let settled = step_at(since_1970(SystemTime::now()).saturating_sub(SETTLED)).saturating_sub(1);
-        let nodes = fleet.watch_nodes().borrow().clone();
+        let nodes = fleet.subscribe_nodes().get();
         let max_bytes = (MAX_SAMPLES_BYTES / nodes.nodes.len().max(1)).max(MIN_SAMPLES_BYTES);
         let known = |node: &str| after.and_then(|after| self.time_line.lock().number_at(node, after));
         let query = |node: &str| {

@@ -137,7 +137,7 @@ pub(crate) async fn ask_all<T: DeserializeOwned>(
     time_limit: Duration,
     query: impl Fn(&str) -> NodeQuery,
 ) -> (Vec<NodeAnswer<T>>, Vec<String>) {
-    let nodes = fleet.watch_nodes().borrow().clone();
+    let nodes = fleet.subscribe_nodes().get();
     let nodes: Vec<&ListedNode> = nodes.nodes.iter().filter(|node| node.info.state != NodeState::Dead).collect();
     let time_limit = time_limit.min(ANSWER_TIMEOUT);
     let answers = join_all(nodes.iter().map(|node| {
@@ -268,7 +268,7 @@ pub(crate) fn own_problems(monitor: &Monitor) -> Option<Vec<Problem>> {
     own.extend(monitor.lasting.of_this_node(fleet.name().as_str()));
     own.extend(monitor.app.iter().flat_map(|pool| problems::apps::of_runners(fleet.name().as_str(), pool)));
     if let Some(clients) = monitor.clients.get() {
-        own.extend(problems::signers::of_keys(fleet.name().as_str(), &clients.borrow()));
+        own.extend(problems::signers::of_keys(fleet.name().as_str(), &clients.get()));
     }
     Some(own)
 }

@@ -130,7 +130,7 @@ pub(crate) fn selected(mut problems: Vec<Problem>) -> (Vec<Problem>, usize) {
 /// with the *cluster group*, the Raft group that stores which nodes and groups exist.
 pub(crate) fn of_cluster(serving: &Serving, is_current: bool) -> Vec<Problem> {
     let fleet = serving.fleet();
-    let nodes = fleet.watch_nodes().borrow().clone();
+    let nodes = fleet.subscribe_nodes().get();
     let groups = fleet.groups();
     let mut problems = Vec::from_iter(fleet.monitor().cluster_problems(is_current).into_iter().map(with_command));
     problems.extend(old_programs(&nodes.nodes, &groups, |module| {

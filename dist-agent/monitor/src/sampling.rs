@@ -31,7 +31,7 @@ pub(crate) async fn run(monitor: Arc<Monitor>, files: WatchedFiles) {
 
 /// Measures the data as soon as the node serves, so that its metrics need not wait for the next sample.
 async fn measure_first_data(monitor: &Monitor) {
-    let serving = monitor.serving.clone().wait_for(Option::is_some).await.ok().and_then(|serving| serving.clone());
+    let serving = monitor.serving.clone().wait_for_some(Option::clone).await.ok();
     if let Some(serving) = serving {
         monitor.measurements.set_data(measure_data(&DataMeter::default(), &serving).await);
     }

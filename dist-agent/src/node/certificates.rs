@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 
 use batched_comm::error::IdentityError;
 use batched_comm::{Endpoint, Identity, tls};
+use checked_locks::{Published, Subscription};
 use dist_agent_auth::followed_file::follow;
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
@@ -43,7 +43,7 @@ impl CertificateError {
 }
 
 /// The certificate that this node presents to other nodes.
-pub(super) fn identity(args: &NodeArgs) -> Result<watch::Receiver<Identity>, CertificateError> {
+pub(super) fn identity(args: &NodeArgs) -> Result<Subscription<Identity>, CertificateError> {
     match (&args.certificates.tls_dir, &args.certificates.dev_tls) {
         (Some(directory), _) => follow_identity(directory, &args.name),
         (None, Some(directory)) => {
@@ -51,17 +51,18 @@ pub(super) fn identity(args: &NodeArgs) -> Result<watch::Receiver<Identity>, Cer
             follow_identity(directory, &args.name)
         }
         // A single-node cluster creates its own certificate authority, because no other node has to trust it.
-        (None, None) if args.is_alone() => Ok(watch::channel(Identity::in_memory_ca()?.issue(&args.name)?).1),
+        (None, None) if args.is_alone() => Ok(Published::new(Identity::in_memory_ca()?.issue(&args.name)?).subscribe()),
         (None, None) => Err(CertificateError::Missing),
     }
 }
 
-fn follow_identity(directory: &Path, name: &str) -> Result<watch::Receiver<Identity>, CertificateError> {
+fn follow_identity(directory: &Path, name: &str) -> Result<Subscription<Identity>, CertificateError> {
     let (files, directory, name) = (files(directory, name), directory.to_owned(), name.to_owned());
     Ok(follow("the node's certificates", files, move || Identity::load(&directory, &name).map_err(with_commands))?)
 }
 
 /// Two ways to serve HTTPS with the same certificate.
+#[derive(Clone)]
 pub(super) struct Acceptors {
     asking: TlsAcceptor,
     for_browsers: TlsAcceptor,
@@ -78,7 +79,7 @@ impl Acceptors {
 pub(super) fn https(
     args: &NodeArgs,
     protocols: &'static [&'static [u8]],
-) -> Result<Option<watch::Receiver<Acceptors>>, CertificateError> {
+) -> Result<Option<Subscription<Acceptors>>, CertificateError> {
     let Some(directory) = &args.http.tls_dir else { return Ok(None) };
     let (files, directory, name) = (files(directory, &args.name), directory.clone(), args.name.clone());
     let load = move || -> Result<Acceptors, IdentityError> {
@@ -110,16 +111,16 @@ pub(super) fn own_files(args: &NodeArgs) -> BTreeSet<PathBuf> {
 
 /// Spawns two tasks. One passes each reloaded certificate to the QUIC endpoint that connects this node to other nodes.
 /// The other logs warnings about certificates that expire soon. Dropping the returned set stops both tasks.
-pub(super) fn maintain(args: &NodeArgs, identity: watch::Receiver<Identity>, endpoint: Endpoint) -> JoinSet<()> {
+pub(super) fn maintain(args: &NodeArgs, identity: Subscription<Identity>, endpoint: Endpoint) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     tasks.spawn(renew(identity, endpoint));
     tasks.spawn(warn_of_expiry(own_files(args)));
     tasks
 }
 
-async fn renew(mut identity: watch::Receiver<Identity>, endpoint: Endpoint) {
+async fn renew(mut identity: Subscription<Identity>, endpoint: Endpoint) {
     while identity.changed().await.is_ok() {
-        let identity = identity.borrow_and_update().clone();
+        let identity = identity.get_and_update();
         if let Err(error) = endpoint.set_identity(&identity) {
             tracing::error!(%error, "the node's new certificates were rejected; the old ones stay in use");
         }

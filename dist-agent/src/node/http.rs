@@ -41,6 +41,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::{self, Next};
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::{MethodFilter, MethodRouter, on};
+use checked_locks::{Published, Subscription};
 use dist_agent_api::{Code, Endpoint, Route};
 use dist_agent_app::pool::Pool;
 use dist_agent_core::local_node::check_leaders;
@@ -54,7 +55,6 @@ use dist_agent_monitor::{Monitor, count_request};
 use futures_util::{Stream, StreamExt as _};
 use metrics_exporter_prometheus::PrometheusHandle;
 use raft_fleet::Fleet;
-use tokio::sync::watch;
 use tracing::Instrument as _;
 
 use self::answer::Returns;
@@ -80,22 +80,22 @@ pub(crate) struct SharedState {
     codecs: Codecs,
     /// The parts of the node that handlers use. It is `None` before the node begins serving, and after the node has
     /// stopped serving.
-    serving: watch::Receiver<Option<Arc<Serving>>>,
+    serving: Subscription<Option<Arc<Serving>>>,
     /// The reason why the node is not ready yet; `None` once it is ready.
-    not_ready_reason: watch::Receiver<Option<String>>,
+    not_ready_reason: Subscription<Option<String>>,
     metrics: Option<PrometheusHandle>,
     /// The time and the result of the last call to `check_leaders`.
     probed: tokio::sync::Mutex<Option<(Instant, Result<(), String>)>>,
     /// Whether the node is shutting down. A shutdown begins with a delay, which gives load balancers time to notice it.
     /// During that delay, the flag is already set, but the node keeps serving.
-    is_stopping: watch::Sender<bool>,
+    is_stopping: Published<bool>,
 }
 
 impl SharedState {
     pub(crate) fn new(
         codecs: Codecs,
-        serving: watch::Receiver<Option<Arc<Serving>>>,
-        not_ready_reason: watch::Receiver<Option<String>>,
+        serving: Subscription<Option<Arc<Serving>>>,
+        not_ready_reason: Subscription<Option<String>>,
         metrics: Option<PrometheusHandle>,
         app: Option<Arc<Pool>>,
         max_listeners: u32,
@@ -107,14 +107,14 @@ impl SharedState {
             not_ready_reason,
             metrics,
             probed: tokio::sync::Mutex::default(),
-            is_stopping: watch::Sender::new(false),
+            is_stopping: Published::new(false),
         })
     }
 
     /// Returns the parts of the node that handlers use, or an error if the node is not serving. A handler calls this
     /// first and keeps the `Arc`, so that it can finish its request even if the node begins to stop.
     fn serving(&self) -> Result<Arc<Serving>, ApiError> {
-        let serving = self.serving.borrow().clone();
+        let serving = self.serving.get();
         serving.ok_or_else(|| ApiError::new(Code::NotReady, self.not_serving()))
     }
 
@@ -124,13 +124,13 @@ impl SharedState {
         stream.take_until(async move {
             let _permit = permit;
             // An error means that the node has already shut down.
-            drop(serving.wait_for(Option::is_none).await);
+            let _ = serving.wait_for(Option::is_none).await;
         })
     }
 
     /// Explains why the node is not serving.
     fn not_serving(&self) -> String {
-        let starting = self.monitor.fleet().filter(|_| !*self.is_stopping.borrow());
+        let starting = self.monitor.fleet().filter(|_| !self.is_stopping.get());
         let reason = |fleet: &Fleet| readiness::stopped_reason(&fleet.stopped_replicas()).or_else(|| fleet.waits_for());
         match starting.and_then(reason) {
             Some(reason) => format!("this node does not serve yet: {reason}"),
@@ -233,7 +233,7 @@ async fn around<F: Future<Output = Response>>(
     // header, some of them cache an answer because of its status code. Others cache it if the path looks like a file
     // name, as with the key `logo.png`.
     response.headers_mut().entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-cache"));
-    if *shared.is_stopping.borrow() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+    if shared.is_stopping.get() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
         // The node is stopping, so close the connection. Proxies and load balancers already send new connections to
         // other nodes, but they would keep using a connection that stays open.
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
@@ -292,7 +292,7 @@ async fn healthz() -> Response {
 
 async fn readyz(State(shared): State<Shared>) -> Result<Response, ApiError> {
     let serving = shared.serving()?;
-    if *shared.is_stopping.borrow() {
+    if shared.is_stopping.get() {
         return Err(ApiError::new(Code::NotReady, "this node is about to stop: ask another node"));
     }
     let fleet = serving.fleet();
@@ -312,7 +312,7 @@ async fn readyz(State(shared): State<Shared>) -> Result<Response, ApiError> {
             reached
         }
     };
-    match reached.err().or_else(|| shared.not_ready_reason.borrow().clone()) {
+    match reached.err().or_else(|| shared.not_ready_reason.get()) {
         None => Ok("ready\n".into_response()),
         Some(reason) => Err(ApiError::new(Code::NotReady, reason)),
     }

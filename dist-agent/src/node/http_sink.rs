@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use axum::body::Body;
+use checked_locks::Subscription;
 use dist_agent_api::bodies::MAX_BODY_BYTES;
 use dist_agent_api::name_in;
 use dist_agent_core::agent::effects::{Delivery, NotDelivered, SinkAnswer};
@@ -31,7 +32,6 @@ use rafted_value::Gate;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
-use tokio::sync::watch;
 
 use self::connections::{Answer, BodyEnd, Connections};
 use self::options::{OptionsByName, SinkOptions};
@@ -83,14 +83,14 @@ pub(super) fn register(args: &SinkArgs, modules: &mut RegistryBuilder, codecs: &
 struct HttpSink {
     name: String,
     url: SinkUrl,
-    options: watch::Receiver<OptionsByName>,
+    options: Subscription<OptionsByName>,
     connections: Connections,
     codecs: Codecs,
 }
 
 impl HttpSink {
     fn options(&self) -> Arc<SinkOptions> {
-        self.options.borrow().get(&self.name).cloned().unwrap_or_default()
+        self.options.read(|options| options.get(&self.name).cloned()).unwrap_or_default()
     }
 }
 

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use checked_locks::{Published, Subscription};
 use dist_agent_auth::{Clients, SignError, UserGrant, sign};
 use dist_agent_core::agent::module::panic_message;
 use dist_agent_core::agents::Agents;
@@ -22,7 +23,7 @@ use futures_util::FutureExt as _;
 use raft_fleet::Fleet;
 use raft_kv::{KeyedTypes, KeyedValue as _, Kv};
 use rafted_value::routing::BoxFuture;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use super::NodeBuilder;
@@ -35,8 +36,8 @@ pub(super) const RUN_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone)]
 pub struct NodeHandle {
     serving: Serving,
-    clients: Option<watch::Receiver<Arc<Clients>>>,
-    is_stopping: watch::Receiver<bool>,
+    clients: Option<Subscription<Arc<Clients>>>,
+    is_stopping: Subscription<bool>,
 }
 
 impl NodeHandle {
@@ -73,7 +74,7 @@ impl NodeHandle {
     /// If there is no such signer, if `valid_for` is outside 1 second to 24 hours, or if the node would refuse the
     /// token or one of its rights.
     pub fn sign_token(&self, subject: &str, valid_for: Duration, grants: &[UserGrant]) -> Result<String, SignError> {
-        let clients = self.clients.as_ref().map(|clients| clients.borrow().clone()).unwrap_or_default();
+        let clients = self.clients.as_ref().map(Subscription::get).unwrap_or_default();
         sign(&clients, subject, valid_for, grants)
     }
 
@@ -82,7 +83,7 @@ impl NodeHandle {
     pub fn stopping(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut is_stopping = self.is_stopping.clone();
         // Ignore the error: it means that the node is gone.
-        async move { drop(is_stopping.wait_for(|stops| *stops).await) }.boxed()
+        async move { is_stopping.wait_for(|stops| *stops).await.unwrap_or_default() }.boxed()
     }
 }
 
@@ -212,15 +213,15 @@ pub(crate) struct OwnCode {
 /// The program's tasks on a node. Dropping this aborts them.
 pub(super) struct OwnTasks {
     running: JoinSet<Result<(), OwnCodeError>>,
-    is_stopping: watch::Sender<bool>,
+    is_stopping: Published<bool>,
 }
 
 /// The node uses this handle at startup, to build the program's routes and start the program's tasks. If the handle is
 /// dropped before [`OwnStart::begin`], the tasks never begin.
 pub(super) struct OwnStart {
     routers: Vec<Box<dyn FnOnce(NodeHandle) -> Router + Send>>,
-    is_stopping: watch::Receiver<bool>,
-    begin: watch::Sender<Option<NodeHandle>>,
+    is_stopping: Subscription<bool>,
+    begin: Published<Option<NodeHandle>>,
     workers_started: Option<oneshot::Receiver<()>>,
 }
 
@@ -243,14 +244,14 @@ impl OwnCode {
 
     /// Spawns the tasks. They wait for [`OwnStart::begin`].
     pub(super) fn spawn(self) -> (OwnTasks, OwnStart) {
-        let (begin, is_stopping) = (watch::Sender::new(None), watch::Sender::new(false));
+        let (begin, is_stopping) = (Published::new(None), Published::new(false));
         let (workers, workers_started) = self.workers.unzip();
         let mut running = JoinSet::new();
         for task in self.tasks.into_iter().chain(workers) {
             let mut begun = begin.subscribe();
             running.spawn(async move {
-                let node = begun.wait_for(Option::is_some).await.ok().and_then(|node| node.clone());
-                let Some(node) = node else { return Ok(()) };
+                let node = begun.wait_for_some(Option::clone).await;
+                let Ok(node) = node else { return Ok(()) };
                 task(node).await
             });
         }
@@ -260,7 +261,7 @@ impl OwnCode {
 }
 
 impl OwnStart {
-    pub(super) fn handle(&self, serving: Serving, clients: Option<watch::Receiver<Arc<Clients>>>) -> NodeHandle {
+    pub(super) fn handle(&self, serving: Serving, clients: Option<Subscription<Arc<Clients>>>) -> NodeHandle {
         NodeHandle { serving, clients, is_stopping: self.is_stopping.clone() }
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use batched_comm::Identity;
+use checked_locks::{Published, Subscription};
 use dist_agent_app::pool::Pool;
 use dist_agent_app::versions::{ReleaseRecord, TypeRecord};
 use dist_agent_auth::followed_file::combine;
@@ -23,7 +24,6 @@ use dist_agent_monitor::serving::{COMMIT_ATTRIBUTE, HTTP_ATTRIBUTE, STARTED_ATTR
 use metrics_exporter_prometheus::PrometheusHandle;
 use raft_fleet::{Advice, Fleet, FleetBuilder, FleetConfig, FleetError, NodeFailure};
 use rafted_value::StoreConfig;
-use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_rustls::TlsAcceptor;
 
@@ -91,11 +91,11 @@ pub(crate) struct ServerParts {
 /// A running node. [`Server::stop`] shuts it down gracefully. Drop it only if the process is about to exit.
 pub(crate) struct Server {
     node: LocalNode,
-    serving: watch::Sender<Option<Arc<Serving>>>,
+    serving: Published<Option<Arc<Serving>>>,
     http: JoinHandle<()>,
     #[cfg(test)]
     pub(super) http_address: SocketAddr,
-    stop_http: watch::Sender<bool>,
+    stop_http: Published<bool>,
     shared: Shared,
     starting: JoinHandle<Result<(), ServerError>>,
     own_tasks: OwnTasks,
@@ -120,12 +120,12 @@ impl Server {
         let bound = |source| ServerError::Http { address: args.http.address, source };
         let listener = connections::bind(args.http.address).await.map_err(bound)?;
         let http_address = listener.local_addr().map_err(bound)?;
-        let (serving, watch_serving) = watch::channel(None);
-        let (stop_http, stopping) = watch::channel(false);
+        let (serving, watch_serving) = Published::channel(None);
+        let (stop_http, stopping) = Published::channel(false);
         // Reading the Raft log may take long. Start the HTTP server first, so that the node can answer health checks
         // while it reads the log.
         let (not_ready_reason, watch_not_ready) =
-            watch::channel(Some("this node has not checked its replicas yet".to_owned()));
+            Published::channel(Some("this node has not checked its replicas yet".to_owned()));
         let shared = SharedState::new(
             parts.codecs,
             watch_serving,
@@ -144,7 +144,7 @@ impl Server {
         let router = if parts.own.has_routes() { own_routes.beside(router) } else { router };
         let routes = Routes { router, shortcut: Some(Arc::new(CallRoutes { shared: shared.clone(), admission })) };
         let http = tokio::spawn(connections::serve(listener, tls, routes, stopping));
-        let builder = fleet_builder(args).await?.identity(identity.borrow().clone());
+        let builder = fleet_builder(args).await?.identity(identity.get());
         let builder = if parts.own.has_tasks() { builder.attribute(OWN_CODE_ATTRIBUTE, "1") } else { builder };
         let builder = app_rollout::with_attributes(with_attributes(builder, args, http_address), &release);
         let node = LocalNode::start(builder, types, parts.registry, config).await?;
@@ -219,7 +219,7 @@ impl Server {
 
     /// Whether the node has joined its cluster and answers requests.
     pub(crate) fn serves(&self) -> bool {
-        self.serving.borrow().is_some()
+        self.serving.read(Option::is_some)
     }
 
     /// Makes `/readyz` report that the node is about to stop. The node keeps serving.
@@ -242,7 +242,7 @@ impl Server {
             let _ = (&mut self.starting).await;
         }
         let errors = self.own_tasks.end().await;
-        let serving = self.serving.borrow().clone();
+        let serving = self.serving.get();
         if let Some(serving) = serving {
             LocalAgents::new(&serving.agents).finish_sink_calls(began.elapsed()).await;
         }
@@ -253,8 +253,7 @@ impl Server {
     /// over to other nodes.
     pub(crate) async fn stop(self) {
         let serving = self.serving.send_replace(None);
-        // Ignore the error: if there is no receiver, the HTTP server has already stopped.
-        let _ = self.stop_http.send(true);
+        self.stop_http.send_replace(true);
         if tokio::time::timeout(OPEN_REQUESTS_TIMEOUT, self.http).await.is_err() {
             tracing::warn!("HTTP requests cut off: they were still open after {OPEN_REQUESTS_TIMEOUT:?}");
         }
@@ -332,13 +331,10 @@ const BLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Keeps the readiness in `not_ready_reason` up to date until the node stops. The node is ready if it has all its
 /// assigned replicas, and they are running.
-async fn follow_replicas(
-    serving: &watch::Sender<Option<Arc<Serving>>>,
-    not_ready_reason: &watch::Sender<Option<String>>,
-) {
+async fn follow_replicas(serving: &Published<Option<Arc<Serving>>>, not_ready_reason: &Published<Option<String>>) {
     let (mut readiness, mut is_ready) = (Readiness::default(), false);
     loop {
-        let Some(parts) = serving.borrow().clone() else { return };
+        let Some(parts) = serving.get() else { return };
         let checked = match readiness.check_running(&parts.fleet().stopped_replicas()) {
             // `replicas_here` sends requests to all nodes, so skip it while the node is ready.
             Ok(()) if !is_ready => readiness.check_replicas(parts.replicas_here().await, Instant::now()),
@@ -363,9 +359,9 @@ const REPLICA_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 fn certificates_for(
     args: &NodeArgs,
     admission: &Admission,
-) -> Result<(watch::Receiver<Identity>, Option<watch::Receiver<TlsAcceptor>>), CertificateError> {
-    let clients: watch::Receiver<Arc<Clients>> =
-        admission.clients.clone().unwrap_or_else(|| watch::channel(Arc::default()).1);
+) -> Result<(Subscription<Identity>, Option<Subscription<TlsAcceptor>>), CertificateError> {
+    let clients: Subscription<Arc<Clients>> =
+        admission.clients.clone().unwrap_or_else(|| Published::new(Arc::default()).subscribe());
     // Releases before forms 7 gave clients the same kind of certificate as nodes.
     let identity = combine(certificates::identity(args)?, clients.clone(), |identity, clients| {
         identity.clone().refusing(clients.certificate_names().cloned())

@@ -13,9 +13,9 @@ use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use checked_locks::Mutex;
+use checked_locks::{Mutex, Published, Subscription};
 use rafted_value::Backoff;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 
 use super::messages::{Event, MAX_HTTP_REQUESTS, ToRunner};
 use crate::pipes::{PipeError, Sender};
@@ -34,7 +34,7 @@ const EXIT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_UNREAD_EVENTS: usize = MAX_HTTP_REQUESTS + 2;
 
 /// A handle of a runner of tasks, which stays valid when that runner is replaced. Dropping it ends the runner.
-pub(super) struct TaskRunner(watch::Receiver<State>);
+pub(super) struct TaskRunner(Subscription<State>);
 
 enum State {
     Starting,
@@ -61,7 +61,7 @@ pub(super) struct Attempt {
 
 impl TaskRunner {
     pub(super) fn start(pool: Weak<Pool>) -> Result<Arc<Self>, String> {
-        let (state, watched) = watch::channel(State::Starting);
+        let (state, watched) = Published::channel(State::Starting);
         thread::Builder::new()
             .name("task-results".to_owned())
             .spawn(move || supervise(&pool, &state))
@@ -71,20 +71,18 @@ impl TaskRunner {
 
     /// Whether the runner has grown too much; `None` unless it runs.
     pub(super) fn is_large(&self) -> Option<bool> {
-        if let State::Up(link) = &*self.0.borrow() { Some(link.lock().is_large) } else { None }
+        self.0.read(|state| if let State::Up(link) = state { Some(link.lock().is_large) } else { None })
     }
 
     /// Waits while the runner starts. Returns the cause if it cannot start.
     pub(super) async fn begin(&self) -> Result<Attempt, String> {
         let mut state = self.0.clone();
-        loop {
-            match &*state.borrow_and_update() {
-                State::Up(link) => return Ok(Attempt::new(link)),
-                State::Down(cause) => return Err(format!("the runner of tasks does not start: {cause}")),
-                State::Starting => {}
-            };
-            state.changed().await.map_err(|_| "the node is stopping".to_owned())?;
-        }
+        let begun = state.wait_for_some(|state| match state {
+            State::Up(link) => Some(Ok(Attempt::new(link))),
+            State::Down(cause) => Some(Err(format!("the runner of tasks does not start: {cause}"))),
+            State::Starting => None,
+        });
+        begun.await.map_err(|_| "the node is stopping".to_owned())?
     }
 }
 
@@ -128,7 +126,7 @@ impl Drop for Attempt {
 }
 
 /// Starts one runner after the other, until the pool is closed or the handle is dropped.
-fn supervise(pool: &Weak<Pool>, state: &watch::Sender<State>) {
+fn supervise(pool: &Weak<Pool>, state: &Published<State>) {
     let open_pool = || pool.upgrade().filter(|pool| !pool.is_closed() && !state.is_closed());
     let mut backoff = RESTART_BACKOFF;
     while let Some(started) = open_pool().map(|pool| pool.start_task_runner()) {
@@ -153,7 +151,7 @@ fn supervise(pool: &Weak<Pool>, state: &watch::Sender<State>) {
 fn serve(
     Runner { sender, mut receiver, process }: Runner,
     pool: &Weak<Pool>,
-    state: &watch::Sender<State>,
+    state: &Published<State>,
 ) -> Option<String> {
     let Some(process) = process else { return Some("the node has not started it".to_owned()) };
     let ((lines, queued), written_to) = (mpsc::unbounded_channel(), process.clone());

@@ -15,10 +15,9 @@ use std::marker::PhantomData;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use checked_locks::Mutex;
+use checked_locks::{Mutex, Published, Subscription};
 use raft_kv::KvError;
 use rafted_value::awaited;
-use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 
 use self::feed_copy::{CopiedMessage, FeedCopy, Next, OwnPage, OwnPages, Page, Place};
@@ -104,7 +103,7 @@ pub struct EncodedListener {
     place: Place,
     /// The listener's own read. It is a task, so that it advances even if the caller always gives up early.
     reading: Option<JoinSet<Result<OwnPage, AgentError>>>,
-    state: watch::Receiver<HubState>,
+    state: Subscription<HubState>,
     /// The value of [`HubState::failures`] when this listener last returned an error, or when it began.
     failures: u64,
     hub: Arc<Hub>,
@@ -117,7 +116,7 @@ pub(crate) struct Hubs(Mutex<HashMap<String, Weak<Hub>>>);
 #[derive(Debug)]
 struct Hub {
     reader: Arc<FeedReader>,
-    state: watch::Receiver<HubState>,
+    state: Subscription<HubState>,
     task: AbortHandle,
 }
 
@@ -148,10 +147,8 @@ impl UntypedAgents<'_> {
     ) -> Result<EncodedListener, AgentError> {
         let deadline = rafted_value::deadline_in(timeout);
         let hub = self.agents.inner.hubs.hub_of(self.agents, id);
-        let (mut place, failures) = {
-            let state = hub.state.borrow();
-            (Place::new(after.unwrap_or(Position::END), &state.copy), state.failures)
-        };
+        let (mut place, failures) =
+            hub.state.read(|state| (Place::new(after.unwrap_or(Position::END), &state.copy), state.failures));
         let first_read = self.agents.inner.keyspace.in_turn(id.as_stored(), || hub.reader.read_own(place.position));
         let Ok(page) = tokio::time::timeout_at(deadline, first_read).await else {
             return Err(AgentError::not_happened(format!("the agent {id} could not be read in {timeout:?}")));
@@ -182,7 +179,7 @@ impl EncodedListener {
                 self.reading = None;
                 self.place.continue_with(read.ok_or_else(stopped)??);
             }
-            let next = self.place.next(&self.state.borrow_and_update().copy);
+            let next = self.state.read_and_update(|state| self.place.next(&state.copy));
             match next {
                 Next::Return(message) => return Ok(message),
                 Next::Read => {
@@ -202,7 +199,7 @@ impl EncodedListener {
         if self.reading.is_some() {
             return None;
         }
-        match self.place.next(&self.state.borrow().copy) {
+        match self.state.read(|state| self.place.next(&state.copy)) {
             Next::Return(message) => Some(message),
             Next::Read | Next::Wait => None,
         }
@@ -210,9 +207,10 @@ impl EncodedListener {
 
     /// Returns the hub's error, unless this listener has already returned it.
     fn take_failure(&mut self) -> Result<(), AgentError> {
-        let state = self.state.borrow();
-        let is_new = std::mem::replace(&mut self.failures, state.failures) != state.failures;
-        state.error.clone().filter(|_| is_new).map_or(Ok(()), Err)
+        self.state.read(|state| {
+            let is_new = std::mem::replace(&mut self.failures, state.failures) != state.failures;
+            state.error.clone().filter(|_| is_new).map_or(Ok(()), Err)
+        })
     }
 }
 
@@ -231,7 +229,7 @@ impl Hubs {
         if let Some(hub) = hubs.get(id.as_stored()).and_then(Weak::upgrade) {
             return hub;
         }
-        let (publish, state) = watch::channel(HubState::default());
+        let (publish, state) = Published::channel(HubState::default());
         let reader = Arc::new(FeedReader { agents: agents.clone(), id: id.clone(), own_pages: Mutex::default() });
         let task = tokio::spawn(reader.clone().copy_to(publish)).abort_handle();
         let hub = Arc::new(Hub { reader, state, task });
@@ -253,10 +251,10 @@ impl Drop for Hub {
 
 impl FeedReader {
     /// Keeps a hub's copy up to date.
-    async fn copy_to(self: Arc<Self>, publish: watch::Sender<HubState>) {
+    async fn copy_to(self: Arc<Self>, publish: Published<HubState>) {
         let (subscription, mut position) = (self.agents.inner.keyspace.subscribe(self.id.as_stored()), Position::END);
         loop {
-            let expiry = publish.borrow().copy.next_expiry();
+            let expiry = publish.read(|state| state.copy.next_expiry());
             let change = match expiry {
                 Some(expiry) => tokio::time::timeout_at(expiry.into(), subscription.changed()).await,
                 None => Ok(subscription.changed().await),

@@ -554,7 +554,7 @@ mod tests {
         };
         let fleets = [start(0).await, start(1).await];
         let (fleet, gate) = (fleets[0].clone(), NEWEST);
-        fleet.watch_nodes().wait_for(|list| !list.nodes.is_empty()).await.unwrap();
+        fleet.subscribe_nodes().wait_for(|list| !list.nodes.is_empty()).await.unwrap();
         let nodes = Nodes::new(Source::Node { fleet, registry: Arc::default(), config: AgentsConfig::default() });
         assert!(!nodes.published().is_open(gate), "the request must come before the release");
         assert_eq!(nodes.require(gate, "this", Duration::from_secs(30)).await, Ok(()));

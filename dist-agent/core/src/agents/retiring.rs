@@ -163,7 +163,7 @@ pub(super) async fn begin(fleet: &Fleet, registry: &Registry) -> bool {
 }
 
 pub(super) async fn follow(fleet: &Fleet, registry: &Registry) {
-    let mut nodes = fleet.watch_nodes();
+    let mut nodes = fleet.subscribe_nodes();
     loop {
         if !begin(fleet, registry).await || nodes.changed().await.is_err() {
             tokio::time::sleep(RETRY).await;

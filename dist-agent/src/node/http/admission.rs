@@ -22,6 +22,7 @@ use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use checked_locks::Subscription;
 use dist_agent_api::{Code, RefusalReason, Role, Route, routes};
 use dist_agent_auth::{ApiClient, Clients, UserRates};
 use dist_agent_core::caller::Caller;
@@ -29,7 +30,7 @@ use dist_agent_core::node_support::http_caller::Authenticated;
 use dist_agent_core::node_support::http_error::ApiError;
 use futures_util::future::BoxFuture;
 use hyper::body::{Frame, SizeHint};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use self::end_user::SentToken;
 use self::user_shares::UserShares;
@@ -80,7 +81,7 @@ pub(super) struct OwnClient(pub(super) Arc<ApiClient>);
 #[derive(Clone)]
 pub(crate) struct Admission {
     /// The list of clients. With `None`, there is no authentication, and every client is an admin.
-    pub(crate) clients: Option<watch::Receiver<Arc<Clients>>>,
+    pub(crate) clients: Option<Subscription<Arc<Clients>>>,
     /// Whether to accept any `Host` header. Normally, a node without a list of clients rejects most host names, to
     /// prevent DNS rebinding. This flag turns that protection off.
     has_any_host: bool,
@@ -97,7 +98,7 @@ pub(crate) struct Admission {
 
 impl Admission {
     /// Creates an `Admission` that allows at most `max_open` open requests.
-    pub(crate) fn new(clients: Option<watch::Receiver<Arc<Clients>>>, max_open: u32) -> Self {
+    pub(crate) fn new(clients: Option<Subscription<Arc<Clients>>>, max_open: u32) -> Self {
         let [permits, monitoring_permits] = [max_open as usize, MAX_EXTRA_MONITORING].map(Semaphore::new).map(Arc::new);
         let (late_requests, large_bodies) = (Arc::default(), LargeBodies::new(u64::MAX));
         Self {
@@ -148,7 +149,7 @@ impl Admission {
             None => {
                 self.check_site(request, !request.method().is_safe())?;
                 let Some(clients) = &self.clients else { return Ok((self.permit(request)?, None)) };
-                let clients = clients.borrow().clone();
+                let clients = clients.get();
                 identify(&clients, request.headers(), request.extensions().get())?.clone()
             }
         };
@@ -197,7 +198,7 @@ impl Admission {
         let headers: HeaderMap = tokens.map(|token| (header::AUTHORIZATION, token.clone())).collect();
         let names = request.extensions().get::<CertifiedNames>().cloned();
         let client_in = move |clients: &Arc<Clients>| identify(clients, &headers, names.as_ref()).ok().cloned();
-        let admitted = client_in(&clients.borrow());
+        let admitted = client_in(&clients.get());
         Some(Box::pin(async move {
             if clients.wait_for(|clients| client_in(clients) != admitted).await.is_err() {
                 // The list will never change again.
@@ -231,7 +232,7 @@ impl Admission {
 
     fn caller_of_public(&self, request: &Request, needed: Role) -> Result<Caller, ApiError> {
         let Some(clients) = &self.clients else { return Ok(caller(None)) };
-        let clients = clients.borrow().clone();
+        let clients = clients.get();
         if self.user_token(request).is_some() {
             let message = "this route is for listed clients; for user tokens, its handler must take an `EndUser`";
             return Err(ApiError::new(Code::Unauthenticated, message));

@@ -31,7 +31,7 @@ use axum::http::Request;
 use axum::response::Response;
 use batched_comm::NodeName;
 use batched_comm::tls::{client_names_in, names_in};
-use checked_locks::Mutex;
+use checked_locks::{Mutex, Subscription};
 use futures_util::future::{BoxFuture, Either};
 use futures_util::{FutureExt as _, TryFutureExt as _};
 use hyper::body::Incoming;
@@ -41,7 +41,7 @@ use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::pki_types::CertificateDer;
@@ -151,16 +151,16 @@ pub(crate) async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 /// Serves connections until the node stops. Then answers the open requests, and returns.
 pub(crate) async fn serve(
     listener: TcpListener,
-    tls: Option<watch::Receiver<TlsAcceptor>>,
+    tls: Option<Subscription<TlsAcceptor>>,
     routes: Routes,
-    stopped_by: watch::Receiver<bool>,
+    stopped_by: Subscription<bool>,
 ) {
     let mut stopping = stopped_by.clone();
     let max_connections = max_connections();
     let (mut connections, intake, mut accepts) = (JoinSet::new(), Intake::start(), 0);
     let slots = Arc::new(Semaphore::new(MAX_SHARING_REQUESTS));
     let begin = |connections: &mut JoinSet<()>, stream| {
-        let tls = tls.as_ref().map(|tls| (tls.borrow().clone(), slots.clone()));
+        let tls = tls.as_ref().map(|tls| (tls.get(), slots.clone()));
         connections.spawn(connection(stream, intake.turns(), tls, routes.clone(), stopped_by.clone()));
     };
     loop {
@@ -213,7 +213,7 @@ fn max_connections() -> usize {
 }
 
 /// Waits until the node begins to stop, or the channel's sender is dropped.
-async fn stopped(stopping: &mut watch::Receiver<bool>) {
+async fn stopped(stopping: &mut Subscription<bool>) {
     let _ = stopping.wait_for(|stop| *stop).await;
 }
 
@@ -226,13 +226,7 @@ async fn wait_after(error: &io::Error) {
     }
 }
 
-async fn connection(
-    stream: TcpStream,
-    turns: Turns,
-    tls: Option<Https>,
-    routes: Routes,
-    stopping: watch::Receiver<bool>,
-) {
+async fn connection(stream: TcpStream, turns: Turns, tls: Option<Https>, routes: Routes, stopping: Subscription<bool>) {
     let (socket, watch, dropped) = Socket::new(stream, turns);
     let served = async {
         match tls {
@@ -255,7 +249,7 @@ async fn encrypt(
     (stream, watch): (Socket, SocketWatch),
     (tls, slots): Https,
     routes: Routes,
-    mut stopping: watch::Receiver<bool>,
+    mut stopping: Subscription<bool>,
 ) {
     let handshake = tokio::select! {
         handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)) => handshake,
@@ -280,7 +274,7 @@ async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     (stream, watch): (S, SocketWatch),
     names: Option<CertifiedNames>,
     routes: Routes,
-    mut stopping: watch::Receiver<bool>,
+    mut stopping: Subscription<bool>,
 ) {
     let (router, socket) = (TowerToHyperService::new(routes.router.clone()), watch.clone());
     let service = service_fn(move |mut request: Request<Incoming>| {
@@ -335,21 +329,22 @@ mod tests {
     use axum::routing::get;
     use batched_comm::Identity;
     use bytes::Bytes;
+    use checked_locks::Published;
     use tokio::io::AsyncWriteExt as _;
     use tokio::time::Instant;
 
     use super::socket::UNREAD_TIMEOUT;
     use super::*;
 
-    async fn start(tls: Option<TlsAcceptor>) -> (SocketAddr, watch::Sender<bool>) {
+    async fn start(tls: Option<TlsAcceptor>) -> (SocketAddr, Published<bool>) {
         start_with(tls, Router::new().route("/", get(|| async { "here" }))).await
     }
 
-    async fn start_with(tls: Option<TlsAcceptor>, router: Router) -> (SocketAddr, watch::Sender<bool>) {
+    async fn start_with(tls: Option<TlsAcceptor>, router: Router) -> (SocketAddr, Published<bool>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (stop, stopping) = watch::channel(false);
-        let tls = tls.map(|tls| watch::channel(tls).1);
+        let (stop, stopping) = Published::channel(false);
+        let tls = tls.map(|tls| Published::new(tls).subscribe());
         tokio::spawn(serve(listener, tls, Routes { router, shortcut: None }, stopping));
         (address, stop)
     }
@@ -415,8 +410,8 @@ mod tests {
 
     /// Starts a server whose handler waits for a permit before it answers. The returned receiver has the number of open
     /// requests.
-    async fn start_slow() -> (SocketAddr, watch::Sender<bool>, Arc<Semaphore>, watch::Receiver<usize>) {
-        let (permits, open) = (Arc::new(Semaphore::new(0)), watch::Sender::new(0));
+    async fn start_slow() -> (SocketAddr, Published<bool>, Arc<Semaphore>, Subscription<usize>) {
+        let (permits, open) = (Arc::new(Semaphore::new(0)), Published::new(0));
         let (given, is_open) = (permits.clone(), open.subscribe());
         let slow = get(async move || {
             let _open = Open::new(&open);
@@ -428,10 +423,10 @@ mod tests {
     }
 
     /// Counts a request for as long as it is open.
-    struct Open(watch::Sender<usize>);
+    struct Open(Published<usize>);
 
     impl Open {
-        fn new(count: &watch::Sender<usize>) -> Self {
+        fn new(count: &Published<usize>) -> Self {
             count.send_modify(|open| *open += 1);
             Self(count.clone())
         }
@@ -460,7 +455,7 @@ mod tests {
         open.wait_for(|open| *open == 0).await.unwrap();
 
         clients.iter().for_each(|client| assert_eq!(client.try_write(REQUEST.as_bytes()).unwrap(), REQUEST.len()));
-        assert!(*open.wait_for(|open| *open > 0).await.unwrap() < CLIENTS);
+        assert!(open.wait_for_some(|&open| (open > 0).then_some(open)).await.unwrap() < CLIENTS);
         stop.send_replace(true);
         permits.add_permits(CLIENTS);
         for client in &clients {
@@ -484,7 +479,7 @@ mod tests {
     async fn an_event_stream_ends_when_its_client_closes_the_write_half() {
         use axum::response::sse::Event;
         use futures_util::{StreamExt as _, stream};
-        let open = watch::Sender::new(0);
+        let open = Published::new(0);
         let mut is_open = open.subscribe();
         let events = get(async move || {
             let open = Open::new(&open);
@@ -498,7 +493,7 @@ mod tests {
         let mut client = TcpStream::connect(address).await.unwrap();
         write(&client, REQUEST).await;
         client.readable().await.unwrap();
-        assert_eq!(*is_open.borrow(), 1, "the stream stays open until the client shuts down its write half");
+        assert_eq!(is_open.get(), 1, "the stream stays open until the client shuts down its write half");
         client.shutdown().await.unwrap();
         let answer = tokio::time::timeout(Duration::from_secs(5), read_to_end(&client)).await.unwrap();
         assert!(answer.contains("data: first"), "{answer}");
@@ -526,7 +521,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_client_that_does_not_read_its_answer_times_out() {
-        let open = watch::Sender::new(0);
+        let open = Published::new(0);
         let (mut is_open, begin) = (open.subscribe(), Instant::now());
         let endless = get(async move || {
             let open = Open::new(&open);

@@ -160,7 +160,7 @@ async fn own_layer(
 ) -> Response {
     let is_stream = sse::is_requested(request.headers());
     let answer = async |request: Request| {
-        if shared.serving.borrow().is_none() {
+        if shared.serving.read(Option::is_none) {
             return not_ready().into_response();
         }
         let handled = AssertUnwindSafe(next.run(request.map(with_pause_timeout))).catch_unwind().await;
@@ -191,7 +191,7 @@ fn with_pause_timeout(body: Body) -> Body {
 mod tests {
     use axum::routing::get;
     use bytes::Bytes;
-    use tokio::sync::watch;
+    use checked_locks::Published;
     use tokio::time::Instant;
 
     use super::*;
@@ -200,8 +200,14 @@ mod tests {
 
     #[test]
     fn every_route_of_the_node_has_a_path_that_the_node_keeps() {
-        let shared =
-            SharedState::new(Codecs::default(), watch::channel(None).1, watch::channel(None).1, None, None, 10);
+        let shared = SharedState::new(
+            Codecs::default(),
+            Published::new(None).subscribe(),
+            Published::new(None).subscribe(),
+            None,
+            None,
+            10,
+        );
         let paths = paths(&router(shared, Admission::new(None, 10)));
         assert!(paths.len() > 30 && paths.iter().all(|path| path == HOME || is_node_path(path)), "{paths:?}");
     }

@@ -118,10 +118,10 @@ mod tests {
     use axum::Router;
     use axum::response::IntoResponse as _;
     use axum::routing::post;
+    use checked_locks::Published;
     use dist_agent_api::bodies::MAX_BODY_BYTES;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::{TcpListener, TcpStream};
-    use tokio::sync::watch;
 
     use super::super::connections::{self, Routes};
     use super::super::request::Options;
@@ -139,7 +139,7 @@ mod tests {
             .route("/ignore", post(|request| read_rest(request, async |_| Response::default())));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let (_stop, stopping) = watch::channel(false);
+        let (_stop, stopping) = Published::channel(false);
         tokio::spawn(connections::serve(listener, None, Routes { router, shortcut: None }, stopping));
         let body = if headers.contains("Expect") { "" } else { "body" };
         let request = format!("POST {path} HTTP/1.1\r\nHost: node\r\nContent-Length: {length}\r\n{headers}\r\n{body}");

@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use checked_locks::{Published, Subscription};
 use dist_agent_auth::followed_file;
 use dist_agent_auth::toml_file::wrong_toml;
 use dist_agent_core::node_support::text_file::{self, FileError};
 use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderName, HeaderValue, USER_AGENT};
 use hyper::{HeaderMap, StatusCode};
 use ring::hmac;
-use tokio::sync::watch;
 use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 
@@ -54,8 +54,8 @@ pub(super) struct SinkOptions {
 type Mistake = (usize, String);
 
 /// Reads the options of these sinks, and reads them again whenever the file changes.
-pub(super) fn follow(path: Option<&Path>, sinks: Vec<String>) -> Result<watch::Receiver<OptionsByName>, FileError> {
-    let Some(path) = path.map(Path::to_owned) else { return Ok(watch::channel(OptionsByName::new()).1) };
+pub(super) fn follow(path: Option<&Path>, sinks: Vec<String>) -> Result<Subscription<OptionsByName>, FileError> {
+    let Some(path) = path.map(Path::to_owned) else { return Ok(Published::new(OptionsByName::new()).subscribe()) };
     followed_file::follow("the options of the sinks", vec![path.clone()], move || read(&path, &sinks))
 }
 

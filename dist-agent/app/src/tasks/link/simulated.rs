@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use checked_locks::Published;
 use tokio::sync::mpsc::{self, UnboundedReceiver};
-use tokio::sync::watch;
 
 use super::{Link, RESTART_BACKOFF, State, TaskRunner, pass_on_event};
 
@@ -12,7 +12,7 @@ pub type SimulatedRunner = Arc<dyn Fn(UnboundedReceiver<String>) -> UnboundedRec
 
 impl TaskRunner {
     pub(in crate::tasks) fn simulated(start: SimulatedRunner) -> Arc<Self> {
-        let (state, watched) = watch::channel(State::Starting);
+        let (state, watched) = Published::channel(State::Starting);
         tokio::spawn(async move {
             tokio::select! {
                 () = state.closed() => {}
@@ -23,7 +23,7 @@ impl TaskRunner {
     }
 }
 
-async fn supervise(start: &SimulatedRunner, state: &watch::Sender<State>) {
+async fn supervise(start: &SimulatedRunner, state: &Published<State>) {
     let mut backoff = RESTART_BACKOFF;
     loop {
         let (lines, queued) = mpsc::unbounded_channel();

@@ -3,7 +3,7 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use checked_locks::{Published, Subscription};
 
 use crate::agents::LocalAgents;
 
@@ -13,18 +13,18 @@ const TRANSFER_INTERVAL: Duration = Duration::from_secs(1);
 /// Counts the turns that call sinks, and admits no more of them once the node stops.
 #[derive(Default)]
 pub(crate) struct SinkGate {
-    /// Each [`SinkPermit`] has a receiver.
-    is_closed: watch::Sender<bool>,
-    /// Each turn without a claim has a receiver. A new leader would repeat the call of such a turn.
-    unclaimed: watch::Sender<()>,
+    /// Each [`SinkPermit`] has a subscription.
+    is_closed: Published<bool>,
+    /// Each turn without a claim has a subscription. A new leader would repeat the call of such a turn.
+    unclaimed: Published<()>,
     /// How long a stop may wait for the turns. Only nodes set this.
     pub(crate) stop_timeout: OnceLock<Duration>,
 }
 
 /// Delays the node's stop. A turn keeps it until the results of its calls are stored.
 pub(super) struct SinkPermit {
-    is_closed: watch::Receiver<bool>,
-    unclaimed: Option<watch::Receiver<()>>,
+    is_closed: Subscription<bool>,
+    unclaimed: Option<Subscription<()>>,
 }
 
 impl SinkPermit {
@@ -37,12 +37,12 @@ impl SinkPermit {
 impl SinkGate {
     pub(super) fn enter(&self) -> Option<SinkPermit> {
         let permit = SinkPermit { is_closed: self.is_closed.subscribe(), unclaimed: Some(self.unclaimed.subscribe()) };
-        let is_closed = *permit.is_closed.borrow();
+        let is_closed = permit.is_closed.get();
         (!is_closed).then_some(permit)
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        *self.is_closed.borrow()
+        self.is_closed.get()
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use checked_locks::Mutex;
+use checked_locks::{Mutex, Published};
 use dist_agent_api::RefusalReason;
 use tokio::time::Instant;
 
@@ -25,7 +25,7 @@ pub(super) struct ClientBlock {
     /// Whether the last request has failed.
     is_failing: AtomicBool,
     /// Whether a request is in flight.
-    is_renewing: tokio::sync::watch::Sender<bool>,
+    is_renewing: Published<bool>,
 }
 
 impl ClientBlock {

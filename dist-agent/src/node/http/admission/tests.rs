@@ -8,6 +8,7 @@ use axum::http::StatusCode;
 use axum::middleware::from_fn_with_state;
 use axum::routing::get;
 use batched_comm::Identity;
+use checked_locks::Published;
 use dist_agent_auth::follow;
 use dist_agent_json::codec::Codecs;
 use hyper::service::Service as _;
@@ -78,7 +79,14 @@ async fn routes(clients: Option<&str>) -> (Fleet, Ways) {
     let identity = Identity::in_memory_ca().unwrap().issue("n1").unwrap();
     let builder = Fleet::builder("n1").listen("127.0.0.1:0".parse().unwrap()).in_memory().identity(identity);
     let fleet = builder.start().await.unwrap();
-    let shared = SharedState::new(Codecs::default(), watch::channel(None).1, watch::channel(None).1, None, None, 1);
+    let shared = SharedState::new(
+        Codecs::default(),
+        Published::new(None).subscribe(),
+        Published::new(None).subscribe(),
+        None,
+        None,
+        1,
+    );
     shared.set_fleet(fleet.clone());
     (fleet, Ways::new(shared, Admission::new(clients, 10)))
 }
@@ -251,7 +259,7 @@ async fn clients_that_send_everything_before_they_read_receive_the_refusal() {
     let (fleet, router) = routes(Some(CLIENTS)).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (_stop, stopping) = watch::channel(false);
+    let (_stop, stopping) = Published::channel(false);
     let routes = Routes { router: router.router, shortcut: Some(router.shortcut) };
     tokio::spawn(connections::serve(listener, None, routes, stopping));
     let ask = move |target: &str, headers: &str, body: &[u8]| {
@@ -347,7 +355,14 @@ async fn a_request_needs_exactly_one_host_header() {
 #[tokio::test]
 async fn public_host_names_need_a_client_list_or_insecure_http() {
     let (fleet, closed) = routes(None).await;
-    let shared = SharedState::new(Codecs::default(), watch::channel(None).1, watch::channel(None).1, None, None, 1);
+    let shared = SharedState::new(
+        Codecs::default(),
+        Published::new(None).subscribe(),
+        Published::new(None).subscribe(),
+        None,
+        None,
+        1,
+    );
     let open = Ways::new(shared, Admission::new(None, 10).with_any_host(true));
     let names = [
         ("n1.example.org:8101", false),

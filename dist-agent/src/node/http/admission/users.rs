@@ -10,6 +10,7 @@ use axum::extract::{RawPathParams, Request};
 use axum::http::{HeaderMap, header};
 use axum::middleware::Next;
 use axum::response::Response;
+use checked_locks::Subscription;
 use dist_agent_api::Route;
 use dist_agent_api::bodies::MAX_BODY_BYTES;
 use dist_agent_api::headers::Header;
@@ -17,7 +18,6 @@ use dist_agent_auth::{Clients, User};
 use dist_agent_core::caller::Caller;
 use dist_agent_core::node_support::http_error::ApiError;
 use futures_util::StreamExt as _;
-use tokio::sync::watch;
 
 use super::{Admission, bearer, until_sent};
 use crate::node::http::large_bodies::counted_bytes;
@@ -35,14 +35,14 @@ impl Admission {
         let clients = self.clients.as_ref()?;
         let token = bearer(request.headers()).filter(|token| token.split('.').count() == 3)?;
         let is_single = request.headers().get_all(header::AUTHORIZATION).iter().count() == 1;
-        (is_single && clients.borrow().by_token(token.as_bytes()).is_none()).then_some(token)
+        (is_single && clients.get().by_token(token.as_bytes()).is_none()).then_some(token)
     }
 
     /// Verifies a token, and counts the request towards its user's rate. The receiver shows a later revocation.
-    pub(super) async fn verify_user(&self, token: &str) -> Result<(User, watch::Receiver<Arc<Clients>>), ApiError> {
+    pub(super) async fn verify_user(&self, token: &str) -> Result<(User, Subscription<Arc<Clients>>), ApiError> {
         let no_signer = || User::refused("start the node with a [[signer]] in --tokens".into());
         let clients = self.clients.clone().ok_or_else(no_signer)?;
-        let known = clients.borrow().clone();
+        let known = clients.get();
         let user = User::verify_now(&known, token).await?;
         Ok((user.counted_in(self.user_rates.clone())?, clients))
     }

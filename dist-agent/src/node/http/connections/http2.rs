@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use axum::http::{Method, Request, Response, StatusCode};
 use axum::response::IntoResponse as _;
+use checked_locks::Subscription;
 use dist_agent_api::RefusalReason;
 use dist_agent_core::error::refusal::Refused;
 use futures_util::FutureExt as _;
@@ -29,7 +30,7 @@ use h2::server::{Builder, SendResponse};
 use h2::{Reason, RecvStream};
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::server::TlsStream;
@@ -82,7 +83,7 @@ pub(super) async fn serve(
     names: Option<CertifiedNames>,
     routes: Routes,
     slots: Arc<Semaphore>,
-    mut stopping: watch::Receiver<bool>,
+    mut stopping: Subscription<bool>,
 ) {
     let turns = stream.get_ref().0.turns().another();
     let session = Session { routes, names, socket, turns, slots, close: Notify::new() };
@@ -114,11 +115,7 @@ pub(super) async fn serve(
 }
 
 /// Waits for `step` for at most `limit`. A stopping node waits for at most [`GOAWAY_TIMEOUT`].
-async fn wait_for_client<F: Future>(
-    step: F,
-    limit: Duration,
-    stopping: &mut watch::Receiver<bool>,
-) -> Option<F::Output> {
+async fn wait_for_client<F: Future>(step: F, limit: Duration, stopping: &mut Subscription<bool>) -> Option<F::Output> {
     let cut_off = async {
         stopped(stopping).await;
         sleep(GOAWAY_TIMEOUT).await;
@@ -136,7 +133,7 @@ impl Session {
         self: Arc<Self>,
         mut connection: Connection<'_>,
         requests: &mut JoinSet<()>,
-        stopping: &mut watch::Receiver<bool>,
+        stopping: &mut Subscription<bool>,
     ) -> Result<(), h2::Error> {
         let mut is_closing = false;
         let mut idle = pin!(sleep(IDLE_TIMEOUT));
@@ -176,7 +173,7 @@ impl Session {
         poll_fn(|context| connection.poll_closed(context)).await
     }
 
-    async fn must_close(&self, stopping: &mut watch::Receiver<bool>) {
+    async fn must_close(&self, stopping: &mut Subscription<bool>) {
         tokio::select! {
             () = stopped(stopping) => {}
             () = self.close.notified() => {}

@@ -8,6 +8,7 @@ use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use batched_comm::Identity;
 use batched_comm::test_net::{Link, TestNet};
+use checked_locks::Published;
 use dist_agent_backup::format::Block;
 use dist_agent_core::agents::Agents;
 use dist_agent_core::agents::keys::KeysError;
@@ -19,7 +20,6 @@ use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 use raft_kv::request::KeyChange;
 use raft_kv::{DataMeter, KeyedTypes, Policy};
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::*;
@@ -78,8 +78,8 @@ async fn cluster() -> Vec<Node> {
     };
     let node = |agents: Agents| {
         let serving = Serving { kv: agents.kv().unwrap().clone(), agents };
-        let serves = watch::channel(Some(Arc::new(serving.clone()))).1;
-        let shared = SharedState::new(Codecs::default(), serves, watch::channel(None).1, None, None, 1);
+        let serves = Published::channel(Some(Arc::new(serving.clone()))).1;
+        let shared = SharedState::new(Codecs::default(), serves, Published::new(None).subscribe(), None, None, 1);
         Node { serving, router: router(shared, Admission::new(None, 100)) }
     };
     let started = join_all(addresses.into_iter().enumerate().map(start)).await;

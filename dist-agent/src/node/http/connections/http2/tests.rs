@@ -8,6 +8,7 @@ use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::routing::any;
 use batched_comm::tls;
 use bytes::Bytes;
+use checked_locks::Published;
 use dist_agent_client::https;
 use futures_util::{StreamExt as _, stream};
 use h2::SendStream;
@@ -39,7 +40,7 @@ type Call = (Request<Body>, oneshot::Sender<Response<Body>>);
 struct Server {
     calls: mpsc::UnboundedReceiver<Call>,
     slots: Arc<Semaphore>,
-    stop: watch::Sender<bool>,
+    stop: Published<bool>,
     served: JoinHandle<()>,
     _intake: Intake,
 }
@@ -67,7 +68,7 @@ impl Server {
         client.set_nodelay(true).unwrap();
         let (socket, routes) = (listener.accept().await.unwrap().0, Routes { router, shortcut: None });
         let (intake, slots) = (Intake::start(), Arc::new(Semaphore::new(MAX_SHARING_REQUESTS)));
-        let (stop, stopping) = watch::channel(false);
+        let (stop, stopping) = Published::channel(false);
         let served =
             tokio::spawn(connection(socket, intake.turns(), Some((acceptor, slots.clone())), routes, stopping));
         let client = connector.connect(ServerName::try_from("localhost").unwrap(), client).await.unwrap();
