@@ -46,7 +46,7 @@ use crate::cluster::{
 use crate::error::{FleetError, GroupError, NodeError, NodeFailure};
 use crate::event::FleetEvent;
 use crate::fleet::group::{Group, LedReplica};
-use crate::fleet::redundancy::unusable_replica;
+use crate::fleet::redundancy::{unless_drain_stalls, unusable_replica};
 use crate::info::{GroupInfo, GroupState, LedGroup, NodeInfo};
 use crate::node_context::{Node, Progress};
 
@@ -479,7 +479,7 @@ impl Fleet {
             let mut seen = None;
             loop {
                 let changed = self.node().view.wait(|cluster| left(cluster, seen));
-                match self.unless_drain_stalls(name, changed).await {
+                match unless_drain_stalls(self, name, changed).await {
                     Ok(Ok(None)) => return Ok(()),
                     Ok(Ok(progress)) => seen = progress,
                     Ok(Err(cancelled)) => return Err(cancelled),

@@ -120,34 +120,6 @@ impl Fleet {
         self.node().disk_faults.all()
     }
 
-    /// Waits for `progress` in the drain of `node`. After a timeout, returns how long it has waited.
-    pub(super) async fn unless_drain_stalls<T>(
-        &self,
-        node: &str,
-        progress: impl Future<Output = T>,
-    ) -> Result<T, Duration> {
-        let is_copied = |group: &GroupReplicas| {
-            group.replicas.iter().any(|replica| replica.node == node)
-                && group.lacking().any(|(_, problem)| matches!(problem, ReplicaProblem::Copying { .. }))
-        };
-        let stalled = async {
-            let mut waited = Duration::ZERO;
-            loop {
-                tokio::time::sleep(DRAIN_TIMEOUT).await;
-                waited += DRAIN_TIMEOUT;
-                let groups = self.group_replicas(ADMIN_TIMEOUT).await.unwrap_or_default();
-                if waited >= MAX_COPY_WAIT || !groups.iter().any(is_copied) {
-                    return waited;
-                }
-            }
-        };
-        tokio::select! {
-            biased;
-            progress = progress => Ok(progress),
-            waited = stalled => Err(waited),
-        }
-    }
-
     /// Lists the groups that have lost their majority, and could regain it if `node` came back with its data. Unless
     /// the list is empty, [`Fleet::remove_node`] fails.
     ///
@@ -240,4 +212,32 @@ async fn survey_replicas(fleet: &Fleet, timeout: Duration) -> Option<Vec<GroupRe
         now = ask_members(node, survey_timeout).await;
     }
     Some(all_replicas(&node.view.get(), node.config.cluster_voters(), &before, &now))
+}
+
+/// Waits for `progress` in the drain of `node`. After a timeout, returns how long it has waited.
+pub(super) async fn unless_drain_stalls<T>(
+    fleet: &Fleet,
+    node: &str,
+    progress: impl Future<Output = T>,
+) -> Result<T, Duration> {
+    let is_copied = |group: &GroupReplicas| {
+        group.replicas.iter().any(|replica| replica.node == node)
+            && group.lacking().any(|(_, problem)| matches!(problem, ReplicaProblem::Copying { .. }))
+    };
+    let stalled = async {
+        let mut waited = Duration::ZERO;
+        loop {
+            tokio::time::sleep(DRAIN_TIMEOUT).await;
+            waited += DRAIN_TIMEOUT;
+            let groups = fleet.group_replicas(ADMIN_TIMEOUT).await.unwrap_or_default();
+            if waited >= MAX_COPY_WAIT || !groups.iter().any(is_copied) {
+                return waited;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        progress = progress => Ok(progress),
+        waited = stalled => Err(waited),
+    }
 }

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use super::UntypedReplica;
 use super::scrub::ScrubDelay;
 use super::snapshotter::Job;
+use crate::storage::store::oldest_version;
 
 /// How long one call waits until the old entries are dropped. A leader keeps the entries that it is sending.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,7 +25,7 @@ impl UntypedReplica {
             let last = self.catch_up().await.map_err(failed)?.saturating_sub(1);
             let factory = self.inner.shared.factory();
             let in_use = factory.version_parts().content(factory.snapshot_version(self.inner.shared.version_in_use()));
-            let oldest = || self.inner.store.oldest_version(self.spec().replica, factory.version_parts());
+            let oldest = || oldest_version(self.store(), self.spec().replica, factory.version_parts());
             if oldest().await?.is_none_or(|oldest| oldest >= in_use) {
                 return Ok(in_use);
             }

@@ -157,12 +157,8 @@ impl UntypedReplica {
 
     /// Resets the replication backoff for these members, so that they are retried immediately. Call this when they
     /// become reachable again, because openraft otherwise waits a long time before it retries an unresponsive member.
-    pub async fn retry_members(&self, members: impl IntoIterator<Item = ReplicaId>) {
+    pub fn retry_members(&self, members: Vec<ReplicaId>) -> BoxFuture<'_, ()> {
         let members: Vec<_> = members.into_iter().map(ReplicaId::get).collect();
-        self.retry(members).await;
-    }
-
-    fn retry(&self, members: Vec<u64>) -> BoxFuture<'_, ()> {
         // An error means that the replica has stopped, so there is nothing to do.
         async move { drop(self.inner.raft.trigger().reset_backoff(members).await) }.boxed()
     }

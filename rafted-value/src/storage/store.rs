@@ -55,6 +55,7 @@ use crate::storage::wal::WalConfig;
 use crate::storage::wal::{Done, ReplicaLogState, ReplicaRecord, Wal, WalError, WalStats, until_written};
 
 pub use self::config::{StoreConfig, StoreConfigBuilder};
+pub(crate) use self::recorded_types::oldest_version;
 pub use self::space::Space;
 pub use self::unsafe_recovery::{Recovered, RecoveryError};
 pub use self::verifying::Verifier;
@@ -528,7 +529,7 @@ impl Store {
         let admitted = |record: &ReplicaRecord, _: &ReplicaLogState| {
             Some(ReplicaRecord { detail: Bytes::from_static(ADMITTED), ..record.clone() })
         };
-        self.amend(replica, admitted).await.map(drop)
+        self.write_log(|done| self.inner.wal.amend(replica.get(), admitted, done)).await.map(drop)
     }
 
     /// Whether the replica was ever admitted to its standalone group.
@@ -539,23 +540,12 @@ impl Store {
     /// Raises the replica's `StoredReplica::incarnation` to `incarnation`. The change is durable when this returns.
     /// Returns `false`, and changes nothing, if the replica already has data or its incarnation is already that high.
     pub(crate) async fn raise_incarnation(&self, replica: ReplicaId, incarnation: u64) -> Result<bool, StoreError> {
-        self.amend(replica, |record, held| {
+        let raised = |record: &ReplicaRecord, held: &ReplicaLogState| {
             let holds_nothing = held.last.is_none() && held.snapshot.is_none() && held.vote.is_none();
             let is_later = record.incarnation < incarnation;
             (holds_nothing && is_later).then(|| ReplicaRecord { incarnation, ..record.clone() })
-        })
-        .await
-    }
-
-    /// Changes the record that was written when the replica was created. `change` gets this record and the current
-    /// state of the replica's log. It returns the new record, or `None` to keep the old one. Returns whether the record
-    /// was changed. A change is durable when this returns.
-    async fn amend(
-        &self,
-        replica: ReplicaId,
-        change: impl FnOnce(&ReplicaRecord, &ReplicaLogState) -> Option<ReplicaRecord>,
-    ) -> Result<bool, StoreError> {
-        self.write_log(|done| self.inner.wal.amend(replica.get(), change, done)).await
+        };
+        self.write_log(|done| self.inner.wal.amend(replica.get(), raised, done)).await
     }
 
     /// Whether the replica's group has removed it.

@@ -230,7 +230,7 @@ async fn a_group_sleeps_without_a_member_that_is_gone_and_gives_it_all_when_it_i
     assert!(replica(&cluster, &leader).is_asleep());
     cluster.hub.heal();
     replica(&cluster, &leader).sleeper().wake();
-    replica(&cluster, &leader).retry_members([id]).await;
+    replica(&cluster, &leader).retry_members(vec![id]).await;
     eventually("the member catches up", || cluster.local(gone) == [1]).await;
     cluster.shutdown().await;
 }

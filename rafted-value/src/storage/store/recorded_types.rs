@@ -79,19 +79,19 @@ impl Store {
         }
         .boxed()
     }
+}
 
-    /// Returns the oldest version in a replica's snapshot and log.
-    pub(crate) async fn oldest_version(&self, replica: ReplicaId, parts: VersionParts) -> io::Result<Option<u32>> {
-        let store = self.clone();
-        let find = move || -> io::Result<Option<u32>> {
-            let mut oldest = None::<u32>;
-            scan(&store, replica, &mut |version, _| {
-                oldest = Some(parts.content(version).min(oldest.unwrap_or(u32::MAX)))
-            })?;
-            Ok(oldest)
-        };
-        self.threads().run(find).await?
-    }
+/// Returns the oldest version in a replica's snapshot and log.
+pub(crate) async fn oldest_version(store: &Store, replica: ReplicaId, parts: VersionParts) -> io::Result<Option<u32>> {
+    let scanned = store.clone();
+    let find = move || -> io::Result<Option<u32>> {
+        let mut oldest = None::<u32>;
+        scan(&scanned, replica, &mut |version, _| {
+            oldest = Some(parts.content(version).min(oldest.unwrap_or(u32::MAX)))
+        })?;
+        Ok(oldest)
+    };
+    store.threads().run(find).await?
 }
 
 fn read_types(files: Option<&NodeDir>) -> io::Result<Record> {

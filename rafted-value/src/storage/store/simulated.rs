@@ -10,9 +10,9 @@ use crate::disk::{Disk, RealDisk};
 use crate::error::StoreError;
 use crate::runtime::threads::{SIMULATED, Threads};
 use crate::storage::node_file::NodeFile;
+use crate::storage::wal::Wal;
 #[cfg(test)]
-use crate::storage::wal::Appender;
-use crate::storage::wal::{Wal, WalConfig};
+use crate::storage::wal::{Appender, WalConfig};
 use crate::storage::{engine, tables};
 
 impl StoreEnvironment {
@@ -56,7 +56,8 @@ impl Store {
         let engine = config.memory_bytes.is_some().then(engine);
         let environment =
             StoreEnvironment { engine, ..StoreEnvironment::simulated(Arc::new(clock), config.has_free_threads) };
-        Self::open_simulated_in(environment, disk, dir.as_ref(), name, config.into_log())
+        let open_log = |disk, dir: &Path| Wal::open_in_task(disk, dir, config.into_log());
+        Self::open_in(environment, disk, dir.as_ref().to_owned(), name.to_owned(), open_log)
     }
 
     /// Opens a directory like [`Store::open_simulated_with_clock`], on the given disk.
@@ -68,16 +69,7 @@ impl Store {
         config: WalConfig,
         clock: impl Clock,
     ) -> Result<Self, StoreError> {
-        Self::open_simulated_in(StoreEnvironment::simulated(Arc::new(clock), false), disk, dir, name, config)
-    }
-
-    fn open_simulated_in(
-        environment: StoreEnvironment,
-        disk: Arc<dyn Disk>,
-        dir: &Path,
-        name: &str,
-        config: WalConfig,
-    ) -> Result<Self, StoreError> {
+        let environment = StoreEnvironment::simulated(Arc::new(clock), false);
         let open_log = |disk, dir: &Path| Wal::open_in_task(disk, dir, config);
         Self::open_in(environment, disk, dir.to_owned(), name.to_owned(), open_log)
     }

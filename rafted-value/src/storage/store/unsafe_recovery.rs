@@ -60,7 +60,7 @@ pub enum RecoveryError {
 impl Store {
     /// Reports the state of each replica on this node, for a recovery of its group. Stop the replicas first.
     pub fn recovery_reports(&self) -> impl Future<Output = Result<Vec<RecoveryReport>, StoreError>> + Send {
-        async move { self.reports(|_| true).await }.boxed()
+        reports(self, |_| true).boxed()
     }
 
     /// Reports the state of the replicas of the given groups. The replicas may be running. In that case, each report
@@ -69,20 +69,7 @@ impl Store {
         &self,
         groups: BTreeSet<String>,
     ) -> impl Future<Output = Result<Vec<RecoveryReport>, StoreError>> + Send {
-        async move { self.reports(move |group| groups.contains(group)).await }.boxed()
-    }
-
-    async fn reports(
-        &self,
-        is_asked_for: impl Fn(&str) -> bool + Send + 'static,
-    ) -> Result<Vec<RecoveryReport>, StoreError> {
-        let store = self.clone();
-        let read = move || {
-            let replicas = store.inner.wal.replicas().into_iter().filter(|record| is_asked_for(&record.group));
-            replicas.map(|record| store.report(record)).collect::<io::Result<Vec<_>>>()
-        };
-        let reports = self.threads().run(read).await.and_then(|reports| reports);
-        reports.map_err(|error| StoreError::Io { path: self.wal_dir(), error })
+        reports(self, move |group| groups.contains(group)).boxed()
     }
 
     /// Applies a plan to the replica on this node. This sets the replica's vote and its incarnation (a number that
@@ -141,19 +128,31 @@ impl Store {
         }
         .boxed()
     }
+}
 
-    fn report(&self, record: ReplicaRecord) -> io::Result<RecoveryReport> {
-        let state = self.inner.wal.state(record.replica).unwrap_or_default();
-        let SurvivorState { incarnation, term, last } = found(&record, &state);
-        let replica = ReplicaId::new(record.replica).ok_or_else(|| io::Error::other("a replica has the id 0"))?;
-        // A snapshot contains only applied entries, and applied entries are committed. So the snapshot's position is
-        // committed, too.
-        let of_snapshot = state.snapshot.as_ref().and_then(|pointer| pointer.position);
-        let committed = state.committed.max(of_snapshot);
-        let members = members_in(&self.inner.wal, record.replica, &state, committed)?;
-        let node = self.inner.name.clone();
-        Ok(RecoveryReport { group: record.group, incarnation, replica, node, term, last, committed, members })
-    }
+async fn reports(
+    store: &Store,
+    is_asked_for: impl Fn(&str) -> bool + Send + 'static,
+) -> Result<Vec<RecoveryReport>, StoreError> {
+    let (wal, node) = (store.wal().clone(), store.inner.name.clone());
+    let read = move || {
+        let replicas = wal.replicas().into_iter().filter(|record| is_asked_for(&record.group));
+        replicas.map(|record| report(&wal, node.clone(), record)).collect::<io::Result<Vec<_>>>()
+    };
+    let reports = store.threads().run(read).await.and_then(|reports| reports);
+    reports.map_err(|error| StoreError::Io { path: store.wal_dir(), error })
+}
+
+fn report(wal: &Wal, node: String, record: ReplicaRecord) -> io::Result<RecoveryReport> {
+    let state = wal.state(record.replica).unwrap_or_default();
+    let SurvivorState { incarnation, term, last } = found(&record, &state);
+    let replica = ReplicaId::new(record.replica).ok_or_else(|| io::Error::other("a replica has the id 0"))?;
+    // A snapshot contains only applied entries, and applied entries are committed. So the snapshot's position is
+    // committed, too.
+    let of_snapshot = state.snapshot.as_ref().and_then(|pointer| pointer.position);
+    let committed = state.committed.max(of_snapshot);
+    let members = members_in(wal, record.replica, &state, committed)?;
+    Ok(RecoveryReport { group: record.group, incarnation, replica, node, term, last, committed, members })
 }
 
 fn found(record: &ReplicaRecord, state: &ReplicaLogState) -> SurvivorState {
