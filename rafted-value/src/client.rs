@@ -160,7 +160,8 @@ impl GroupClient {
         self.route.leader(group).filter(|leader| leader.as_str() != self.route.here())
     }
 
-    /// Sends an encoded command (see [`encode_command`](crate::encoded::encode_command)) to the leader, and returns its reply.
+    /// Sends an encoded command (see [`encode_command`](crate::encoded::encode_command)) to the leader, and returns its
+    /// reply.
     ///
     /// A command with an id is retried as often as needed, and runs once. A command without an id is retried only if it
     /// has certainly not run. Once a node may have accepted such a command, the client waits for that node's reply
@@ -173,22 +174,11 @@ impl GroupClient {
         group: &'a str,
         command: Bytes,
         timeout: Duration,
-    ) -> impl Future<Output = Result<Bytes, CommandError>> + Send {
-        self.boxed_command(group, command, timeout)
-    }
-
-    /// Like [`GroupClient::command`], but the return type is a boxed future. So a caller that needs a boxed future does
-    /// not have to box it again.
-    pub fn boxed_command<'a>(
-        &'a self,
-        group: &'a str,
-        command: Bytes,
-        timeout: Duration,
     ) -> BoxFuture<'a, Result<Bytes, CommandError>> {
         self.command_with_search_time(group, command, timeout, timeout)
     }
 
-    /// Like [`GroupClient::boxed_command`], but begins no further attempt after `search_time`. An attempt that has
+    /// Like [`GroupClient::command`], but begins no further attempt after `search_time`. An attempt that has
     /// begun may wait for its reply until `timeout`.
     pub fn command_with_search_time<'a>(
         &'a self,
@@ -289,7 +279,8 @@ impl GroupClient {
     async fn attempt_command(&self, group: &str, node: &str, command: &Bytes, left: Duration) -> Outcome {
         // A command without an id cannot be sent again, so its attempt gets all the time that is left.
         let has_id = has_id(command);
-        let longest = if has_id { COMMAND_ATTEMPT_TIMEOUT + command_transfer_time(command.len()) } else { left };
+        // The command is transferred twice: to the leader, and from there to the followers.
+        let longest = if has_id { COMMAND_ATTEMPT_TIMEOUT + 2 * transfer_time(command.len()) } else { left };
         let mut sent = pin!(self.send_command(group, node, command, left.min(longest)));
         let pause = (left / 2).clamp(MIN_LEADER_CHECK_PAUSE, MAX_LEADER_CHECK_PAUSE);
         if !has_id {
@@ -568,12 +559,6 @@ fn outcome_of(answer: Answer) -> Outcome {
             "the node sent an answer to another request: {other:?}"
         ))),
     }
-}
-
-/// Returns the time to add to the timeout of an attempt, for an encoded command of `bytes` bytes. The result is zero
-/// for a command below 1 MiB. It allows for two transfers: to the leader, and from there to the followers.
-fn command_transfer_time(bytes: usize) -> Duration {
-    2 * transfer_time(bytes)
 }
 
 /// Returns the deadline that is `timeout` from now. On overflow, returns a deadline about thirty years from now.

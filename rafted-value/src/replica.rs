@@ -24,7 +24,6 @@ mod comparison;
 mod standalone_membership;
 pub(crate) mod sender_types;
 pub(crate) mod queries;
-mod config_change;
 mod status;
 mod exports;
 mod commands;
@@ -125,7 +124,6 @@ pub struct UntypedReplica {
 
 struct RunningReplica {
     spec: ReplicaSpec,
-    sender: SenderIdentity,
     /// Keeps the directory locked and the apply threads alive.
     store: Store,
     raft: Raft,
@@ -179,7 +177,7 @@ impl UntypedReplica {
 
     /// The identity with which this replica sends requests to other members.
     pub(crate) fn sender(&self) -> &SenderIdentity {
-        &self.inner.sender
+        &self.inner.peers.sender
     }
 
     pub(crate) fn store(&self) -> &Store {
@@ -401,7 +399,7 @@ impl UntypedReplica {
             }
             self.inner.sleeper.wake_for_event();
             let term = self.status().term;
-            self.inner.sender.mark_takeover(term + 1);
+            self.inner.peers.sender.mark_takeover(term + 1);
             // An error means that the replica has stopped, so there is nothing to do.
             let _ = self.inner.raft.trigger().elect(false).await;
         }

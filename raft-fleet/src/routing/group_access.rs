@@ -35,7 +35,7 @@ impl Access {
     /// command of a later version waits for each member's answer, so it must not be the one that records a crash.
     pub(crate) async fn cluster_command(&self, command: Command, timeout: Duration) -> Result<Reply, CommandError> {
         let send = |id, left| {
-            let send = move |bytes| self.client.boxed_command(CLUSTER_GROUP, bytes, left);
+            let send = move |bytes| self.client.command(CLUSTER_GROUP, bytes, left);
             send_in_forms::<Cluster, _>(Forms::OLDEST, &command, Some(id), 0, send)
         };
         reply_of::<Cluster>(&self.session.run(CLUSTER_GROUP, None, timeout, || self.clock.wall(), send).await?)

@@ -76,7 +76,7 @@ impl UntypedReplica {
     }
 
     fn takes_part(&self, cluster: ClusterTag, incarnation: u64) -> bool {
-        (self.spec().cluster, self.inner.sender.incarnation()) == (cluster, incarnation)
+        (self.spec().cluster, self.sender().incarnation()) == (cluster, incarnation)
             && self.inner.participation.state() == RejoinState::Participates
             && !self.inner.standalone.removed.load(Ordering::Acquire)
     }

@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::UntypedReplica;
 use crate::config::GroupConfig;
 use crate::error::{NotHappened, UnknownOutcome};
-use crate::raft::state_machine::{Raft, Shared};
+use crate::raft::state_machine::Shared;
 use crate::replica::hibernation::Sleeper;
 use crate::replica::peers::leads;
 use crate::replica::proposal::{Limits, Proposal, ProposeError, Reply, refused, unknown, unreadable};
@@ -26,7 +26,6 @@ use crate::value::decider::MAX_DECIDED_BYTES;
 
 /// Admits the commands of one replica.
 pub(crate) struct Commands {
-    pub(super) raft: Raft,
     pub(super) shared: Arc<Shared>,
     pub(super) store: Store,
     pub(super) sleeper: Arc<Sleeper>,
@@ -90,7 +89,7 @@ impl Commands {
         } else {
             Box::pin(self.check_unusual(&command, max_bytes)).await?;
         }
-        if command_envelope::has_key(&command) && self.shared.is_key_limit_reached() && leads(&self.raft) {
+        if command_envelope::has_key(&command) && self.shared.is_key_limit_reached() && leads(&self.sleeper.raft) {
             Box::pin(self.check_key(&command, timeout)).await?;
         }
         let replied = self.queue(command, max_queued)?;
@@ -122,7 +121,7 @@ impl Commands {
         let group = self.shared.group();
         // If the disk is full, refuse the command before openraft gets it. Any storage error would stop openraft's
         // core. A follower must name the leader instead, whose disk may have room.
-        if !self.store.wal().has_room(Purpose::Command, command.len()) && leads(&self.raft) {
+        if !self.store.wal().has_room(Purpose::Command, command.len()) && leads(&self.sleeper.raft) {
             return Err(refused(NotHappened::DiskFull { group: group.to_owned() }));
         }
         let overloaded = || refused(NotHappened::Overloaded { group: group.to_owned(), queued });

@@ -25,8 +25,6 @@ type OnWake = Box<dyn Fn() + Send + Sync>;
 /// Whether a replica sleeps, and when it was last active.
 pub struct Sleeper {
     pub(super) raft: Raft,
-    /// The longest election timeout.
-    pub(super) longest_election: Duration,
     clock: Arc<dyn Clock>,
     asleep: Arc<AtomicBool>,
     /// Whether the replica's last known leader is unreachable or has restarted. If so, a vote request wakes the
@@ -49,25 +47,12 @@ pub struct Sleeper {
 impl Sleeper {
     /// Creates the state of a replica that is awake. The flag `asleep` is shared with the network code. While the flag
     /// is set, requests to unreachable members are retried less often.
-    pub(crate) fn new(raft: Raft, longest_election: Duration, clock: Arc<dyn Clock>, asleep: Arc<AtomicBool>) -> Self {
+    pub(crate) fn new(raft: Raft, clock: Arc<dyn Clock>, asleep: Arc<AtomicBool>) -> Self {
         let now = micros(clock.monotonic());
         let [active_at, used_at, woken_at] = [now; 3].map(AtomicU64::new);
         let (may_elect, resumed, on_wake) = Default::default();
         let (leader_gone, activity) = (AtomicBool::new(false), AtomicU64::new(0));
-        Self {
-            raft,
-            longest_election,
-            clock,
-            asleep,
-            leader_gone,
-            activity,
-            active_at,
-            used_at,
-            woken_at,
-            may_elect,
-            resumed,
-            on_wake,
-        }
+        Self { raft, clock, asleep, leader_gone, activity, active_at, used_at, woken_at, may_elect, resumed, on_wake }
     }
 
     /// Lets the replica start elections whenever it is awake.

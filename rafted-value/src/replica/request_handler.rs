@@ -66,7 +66,7 @@ fn is_for_me(replica: &UntypedReplica, envelope: &Envelope) -> bool {
     let spec = &replica.inner.spec;
     envelope.group == spec.group
         && envelope.cluster == spec.cluster
-        && envelope.incarnation == replica.inner.sender.incarnation()
+        && envelope.incarnation == replica.sender().incarnation()
         && envelope.to.is_none_or(|to| to == spec.replica)
 }
 
@@ -91,7 +91,7 @@ async fn answer(
         return refusal;
     }
     let exact = request.envelope.to.is_some();
-    if exact && let Some(answer) = replica.inner.sleeper.wake_for_request(&request.body) {
+    if exact && let Some(answer) = replica.inner.sleeper.wake_for_request(&request.body, replica.longest_election()) {
         return answer;
     }
     match request.body {
@@ -208,7 +208,7 @@ async fn hello(replica: &UntypedReplica, founder: Option<ReplicaId>) -> Answer {
     Answer::Hello {
         replica: inner.spec.replica.get(),
         node: inner.store.node_id(),
-        incarnation: inner.sender.incarnation(),
+        incarnation: replica.sender().incarnation(),
         initialized,
     }
 }
@@ -290,7 +290,7 @@ async fn answer_with_body(replica: &UntypedReplica, request: Bytes, body: Box<dy
     {
         return Answer::WrongReplica;
     }
-    if let Some(answer) = replica.inner.sleeper.wake_for_request(&request.body) {
+    if let Some(answer) = replica.inner.sleeper.wake_for_request(&request.body, replica.longest_election()) {
         return answer;
     }
     match request.body {

@@ -180,13 +180,13 @@ impl Sleeper {
     }
 
     /// Whether the replica leads, but woke so recently that its heartbeats may not have arrived.
-    fn has_just_woken_to_lead(&self) -> bool {
-        leads(&self.raft) && self.awake_for().is_some_and(|awake_for| awake_for < self.longest_election)
+    fn has_just_woken_to_lead(&self, longest_election: Duration) -> bool {
+        leads(&self.raft) && self.awake_for().is_some_and(|awake_for| awake_for < longest_election)
     }
 
     /// Wakes the replica if another member's request requires it. Returns the answer if the request can be answered
     /// without openraft.
-    pub(super) fn wake_for_request(&self, body: &RequestBody) -> Option<Answer> {
+    pub(super) fn wake_for_request(&self, body: &RequestBody, longest_election: Duration) -> Option<Answer> {
         match body {
             RequestBody::Append(append) if append.entries.is_empty() => {}
             RequestBody::Append(_)
@@ -194,7 +194,7 @@ impl Sleeper {
             | RequestBody::SnapshotOffer { .. }
             | RequestBody::Snapshot { .. } => self.wake_for_event(),
             RequestBody::PreVote { .. } if self.misses_leader() => {}
-            RequestBody::PreVote { .. } if self.is_asleep() || self.has_just_woken_to_lead() => {
+            RequestBody::PreVote { .. } if self.is_asleep() || self.has_just_woken_to_lead(longest_election) => {
                 self.wake_leader();
                 let metrics = self.raft.metrics();
                 let metrics = metrics.borrow_watched();

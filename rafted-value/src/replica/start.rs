@@ -93,7 +93,7 @@ impl UntypedReplica {
         let config = core_config.to_openraft(&spec.group).validate().map_err(|error| not_started(&spec, &error))?;
         let raft = Raft::new(replica.get(), Arc::new(config), network.clone(), log, machine).await;
         let raft = raft.map_err(|error| not_started(&spec, &error))?;
-        let sleeper = Arc::new(Sleeper::new(raft.clone(), core_config.election().1, clock.clone(), asleep));
+        let sleeper = Arc::new(Sleeper::new(raft.clone(), clock.clone(), asleep));
         if rejoin_state == RejoinState::Participates {
             sleeper.allow_elections();
         }
@@ -135,7 +135,6 @@ impl UntypedReplica {
             start_proposal_tasks(&mut tasks, &peers, &shared, store, lease, (decisions, result_gate), round_trips);
         let queries = Queries::start(&mut tasks, peers.clone(), &shared, sleeper.clone(), store);
         let commands = Commands {
-            raft: raft.clone(),
             shared: shared.clone(),
             store: store.clone(),
             sleeper: sleeper.clone(),
@@ -147,7 +146,7 @@ impl UntypedReplica {
         let exports =
             Exports { raft: raft.clone(), shared: shared.clone(), threads, reads, running: Default::default() };
         let participation = Participation::new(rejoin_state, store.clone(), replica, sleeper.clone());
-        let standalone = Standalone::new(store.clone(), sender.clone());
+        let standalone = Standalone::new(store.clone(), sender);
         let installer = SnapshotReceiver {
             group: spec.group.clone(),
             raft: raft.clone(),
@@ -157,7 +156,6 @@ impl UntypedReplica {
         };
         let inner = RunningReplica {
             spec,
-            sender,
             store: store.clone(),
             raft,
             sleeper,
