@@ -34,8 +34,8 @@ pub(crate) struct BalancingState {
     pub(crate) weighers: Vec<Weigher>,
     pub(crate) first_weighed: Option<Instant>,
     report: Option<(Instant, Arc<BalanceReport>)>,
-    /// The leaders that the program has chosen with `Placement::prefer_leaders`, by group. Any other group should be led by
-    /// the first of the nodes that are assigned to hold its replicas.
+    /// The leaders that the program has chosen with `Placement::prefer_leaders`, by group. Any other group should be
+    /// led by the first of the nodes that are assigned to hold its replicas.
     pub(crate) preferred_leaders: BTreeMap<String, String>,
 }
 

@@ -179,8 +179,8 @@ fn failures(node: &Node) -> Vec<ReplicaFailure> {
     failures.filter(|failure| belongs_here(&failure.group, failure.incarnation)).collect()
 }
 
-/// Whether the node `name` may hold a replica of a group that has no leader. The answer comes from the last list of members
-/// that this node has cached.
+/// Whether the node `name` may hold a replica of a group that has no leader. The answer comes from the last list of
+/// members that this node has cached.
 fn may_hold(node: &Node, group: &GroupReplicas, name: &str) -> bool {
     let cached = || node.leaders.get(&group.name).unwrap_or_default();
     group.replicas.is_empty() && cached().members.iter().any(|member| member == name)

@@ -1,5 +1,5 @@
-//! Refuses requests whose sender has other types, and finds the conversions for older programs. `rpc/labeler.rs` has the
-//! sender's side.
+//! Refuses requests whose sender has other types, and finds the conversions for older programs. `rpc/labeler.rs` has
+//! the sender's side.
 
 use versioned_types::Record;
 

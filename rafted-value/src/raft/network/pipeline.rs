@@ -4,8 +4,8 @@
 //! On a long link (`round_trips.rs`), new entries are *pipelined*: they are sent while earlier requests are in flight.
 //! The follower sees ordinary requests in both cases.
 //!
-//! **A conflict counts only for a request that was sent alone.** A [`Transport`](crate::routing::Transport) promises no order,
-//! so a pipelined request may have overtaken its predecessor. openraft would conclude that the follower has lost
+//! **A conflict counts only for a request that was sent alone.** A [`Transport`](crate::routing::Transport) promises no
+//! order, so a pipelined request may have overtaken its predecessor. openraft would conclude that the follower has lost
 //! entries that it has acknowledged. So the stream just ends, and openraft begins the next one after the last
 //! acknowledged entry.
 

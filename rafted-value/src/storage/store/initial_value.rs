@@ -32,8 +32,8 @@ impl Store {
     /// with `value`. The group's clock (`LogTime`), which timestamps its commands, starts at `log_time`. The replica
     /// must be stopped. When this function returns, the data is durable and you can start the replica.
     ///
-    /// Use this function instead of [`UntypedReplica::initialize`](crate::hosting::UntypedReplica::initialize). You may call
-    /// this function for several members of a group, if every call has the same `members`, `value` and `log_time`.
+    /// Use this function instead of [`UntypedReplica::initialize`](crate::hosting::UntypedReplica::initialize). You may
+    /// call this function for several members of a group, if every call has the same `members`, `value` and `log_time`.
     pub fn found<'a>(
         &'a self,
         replica: ReplicaId,
@@ -94,9 +94,9 @@ impl Store {
         .boxed()
     }
 
-    /// Like [`UntypedReplica::initialize`](crate::hosting::UntypedReplica::initialize), for a stopped replica that has voted,
-    /// but has no entry. Its vote stays. All replicas must get the same `members`, because the result is then the same
-    /// as if the candidate had sent its first entry.
+    /// Like [`UntypedReplica::initialize`](crate::hosting::UntypedReplica::initialize), for a stopped replica that has
+    /// voted, but has no entry. Its vote stays. All replicas must get the same `members`, because the result is then
+    /// the same as if the candidate had sent its first entry.
     pub fn initialize_after_vote<'a>(
         &'a self,
         replica: ReplicaId,

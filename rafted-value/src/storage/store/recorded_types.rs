@@ -48,6 +48,9 @@ struct Survey {
 
 impl Store {
     /// Compares the types of each subject with those of its data. Records them only if all of them pass.
+    ///
+    /// A *subject* is the name under which types are recorded, the factory of a value, and the stored replicas that
+    /// have such a value. Call this before you start the replicas.
     pub fn check_types(&self, mut subjects: Vec<Subject>) -> BoxFuture<'_, Result<(), StartError>> {
         subjects.retain(|(_, factory, _)| factory.types().is_some());
         async move {
