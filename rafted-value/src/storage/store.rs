@@ -23,13 +23,13 @@ mod apply_threads;
 mod simulated;
 mod config;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use checked_locks::{Mutex, Published, Subscription};
+use checked_locks::{Mutex, Published, Subscription, waits_for_disk};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
@@ -39,7 +39,7 @@ use crate::clock::{Clock, SteadyClock, SystemClock};
 use crate::disk::guarded::GuardedDisk;
 use crate::disk::{self, Disk, RealDisk};
 use crate::error::StoreError;
-use crate::membership::boot_history::{Start, Starts};
+use crate::membership::boot_history::Starts;
 use crate::rpc::ClusterTag;
 use crate::runtime::round_window::RoundWindow;
 use crate::runtime::slow_work::SlowQueryThreads;
@@ -69,19 +69,18 @@ pub struct Store {
 
 struct StoreState {
     name: String,
-    /// A copy of the id in `node`. Reading this copy never blocks, whereas `node` is locked during each write of the
-    /// node file.
+    /// The id in `node`, which never changes.
     node_id: u64,
-    node: Mutex<NodeFile>,
+    /// The durable content of the node file. Only the holder of `writing` changes it.
+    node: Published<NodeFile>,
+    /// Held during each write of a small file in the directory, so only blocking threads may take it.
+    writing: Mutex<()>,
     /// The recorded starts of this directory. Each opening of the directory is one start, so the list does not change
     /// while the store is open.
     starts: Starts,
     /// Whether the directory was restored from an older copy. This is detected when another node remembers a start of
     /// this directory that is missing from `starts`.
     rolled_back: Published<bool>,
-    /// The latest known start of each other node. This is a copy of `node.seen` that can be read without waiting for
-    /// the disk.
-    seen: Mutex<BTreeMap<u64, Start>>,
     /// A standalone group (one that runs without `raft-fleet`) is created by one replica, its *founder*. This node
     /// promises to accept only one founder per group. This field holds the promises that have not been written to the
     /// node file yet.
@@ -315,16 +314,15 @@ impl Store {
         environment.clock = time.clone();
         let (throttle, running) = (SnapshotThrottle::new(environment.clock.clone()), Mutex::default());
         let (promises, created) = (Mutex::default(), Mutex::default());
-        let (node_id, starts, seen) = (node.node_id, node.starts.clone(), Mutex::new(node.seen.clone()));
-        let node = Mutex::new(node);
+        let (node_id, starts) = (node.node_id, node.starts.clone());
         Self {
             inner: Arc::new(StoreState {
                 name,
                 node_id,
                 starts,
                 rolled_back: Published::new(false),
-                seen,
-                node,
+                node: Published::new(node),
+                writing: waits_for_disk(()),
                 promises,
                 wal,
                 files,
@@ -341,9 +339,9 @@ impl Store {
         }
     }
 
-    /// The identity of this node.
+    /// The identity of this node. This never waits for the disk.
     pub fn node(&self) -> NodeIdentity {
-        self.inner.node.lock().clone().into()
+        self.inner.node.get().into()
     }
 
     /// The id of this node's data directory. An in-memory store has a random id, too. This function never waits for the
@@ -491,10 +489,10 @@ impl Store {
                     tracing::info!("a table is still being compacted; the directory stays locked, but you can exit");
                     return;
                 }
-                // A write of the node file may be in progress, so lock `node` to wait for it. Closing the log unlocks
+                // A write of the node file may be in progress, so wait for it. Closing the log unlocks
                 // the directory. Without this wait, another process could open the directory while the write is still
                 // running.
-                let _node = store.inner.node.lock();
+                let _writing = store.inner.writing.lock();
                 store.inner.wal.close();
             };
             // This fails only when the runtime shuts down. In that case, the log is closed when it is dropped.
@@ -550,7 +548,7 @@ impl Store {
 
     /// Whether the replica's group has removed it.
     pub(crate) fn is_removed(&self, replica: ReplicaId) -> bool {
-        self.inner.node.lock().removed.contains(&replica.get())
+        self.inner.node.read(|node| node.removed.contains(&replica.get()))
     }
 
     /// Whether a replica has stored any entries or a snapshot.
@@ -626,10 +624,10 @@ impl Store {
     }
 
     fn update_node(&self, change: impl FnOnce(&mut NodeFile)) -> Result<(), StoreError> {
-        let mut node = self.inner.node.lock();
-        let mut next = node.clone();
+        let _writing = self.inner.writing.lock();
+        let mut next = self.inner.node.get();
         change(&mut next);
-        if next == *node {
+        if self.inner.node.read(|node| next == *node) {
             return Ok(());
         }
         if let Some(files) = &self.inner.files {
@@ -638,7 +636,7 @@ impl Store {
             self.inner.wal.not_closed().map_err(|error| StoreError::Io { path: files.dir.clone(), error })?;
             node_file::write(&*files.disk, &files.dir, &next)?;
         }
-        *node = next;
+        self.inner.node.send_replace(next);
         Ok(())
     }
 }

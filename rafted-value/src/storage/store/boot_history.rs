@@ -61,13 +61,11 @@ impl Store {
                 node.seen.remove(&least);
             }
         })?;
-        let node = self.inner.node.lock();
-        self.inner.seen.lock().clone_from(&node.seen);
-        Ok(node.seen.get(&node_id).copied())
+        Ok(self.seen(node_id))
     }
 
     fn seen(&self, node_id: u64) -> Option<Start> {
-        self.inner.seen.lock().get(&node_id).copied()
+        self.inner.node.read(|node| node.seen.get(&node_id).copied())
     }
 
     /// Watches whether this directory was found to be restored from an older copy.

@@ -82,7 +82,7 @@ impl Store {
         let write = move || {
             let Some(files) = &store.inner.files else { return Ok(()) };
             // This lock keeps `close` from unlocking the directory.
-            let _node = store.inner.node.lock();
+            let _writing = store.inner.writing.lock();
             store.wal().not_closed()?;
             let (path, unfinished) = (files.dir.join(name), files.dir.join(name).with_extension("tmp"));
             let file = files.disk.create(&unfinished)?;

@@ -177,10 +177,10 @@ impl Store {
         let Some(files) = &self.inner.files else { return Ok(()) };
         let Err(error) = node_file::inspect_unless_new(&*files.disk, &files.dir) else { return Ok(()) };
         // This lock keeps `close` from unlocking the directory.
-        let node = self.inner.node.lock();
+        let _writing = self.inner.writing.lock();
         self.wal().not_closed()?;
         tracing::error!(%error, "the node file cannot be read, so it is written again; check the disk");
-        node_file::write(&*files.disk, &files.dir, &node).map_err(io::Error::other)
+        node_file::write(&*files.disk, &files.dir, &self.inner.node.get()).map_err(io::Error::other)
     }
 }
 
