@@ -301,9 +301,9 @@ impl SnapshotStore {
         let location = self.location();
         let read = || -> Result<_, SnapshotError> {
             self.check_table()?;
-            let newest = self.newest(&mut self.current.lock())?;
+            let newest = self.newest()?.map(|(_, source, _)| source);
             let read = |source| Content::read(source, factory, |frames| self.load_table(frames));
-            let loaded = newest.as_ref().map(|(_, source)| read(source).map(|content| (content, source.length())));
+            let loaded = newest.as_ref().map(|source| read(source).map(|content| (content, source.length())));
             let loaded = loaded.transpose()?;
             self.table.iter().try_for_each(|table| table.remove_other_trees())?;
             Ok(loaded)
@@ -319,56 +319,61 @@ impl SnapshotStore {
 
     /// Returns the version of the value in the newest snapshot. This blocks.
     pub(crate) fn stored_version(&self) -> io::Result<Option<u32>> {
-        let Some((_, source)) = self.newest(&mut self.current.lock())? else { return Ok(None) };
+        let Some((_, source, _)) = self.newest()? else { return Ok(None) };
         let (_, head) = format::beginning(source.reader())?;
         Ok(Some(head.version))
     }
 
     /// Returns the newest snapshot in a form that can be sent to another replica.
     pub(crate) fn current(&self) -> io::Result<Option<(SnapshotMeta, SnapshotBody)>> {
-        // While this lock is held, the tree cannot get ahead of the snapshot.
-        let mut current = self.current.lock();
         // An error here stops openraft's main task for this replica. The node must not keep running with a dead
         // replica. So mark the node's whole log as failed, unless the error is temporary.
-        let newest = self.newest(&mut current).inspect_err(|error| {
+        let newest = self.newest().inspect_err(|error| {
             if !is_transient(error) {
                 self.wal.fail(&format!("a snapshot cannot be read: {}: {error}", self.location().display()));
             }
         })?;
-        let Some((meta, source)) = newest else { return Ok(None) };
+        let Some((meta, source, base)) = newest else { return Ok(None) };
         let (mut body, index) =
             (SnapshotBody::new(&self.threads, source, None), meta.last_log_id.map_or(0, |id| id.index));
-        let tree = self.table.as_ref().and_then(|table| table.tree());
-        body.0.unexported = tree.map(|tree| Unexported { store: self.clone(), base: tree.latest(), index });
+        body.0.unexported = base.map(|base| Unexported { store: self.clone(), base, index });
         Ok(Some((meta, body)))
     }
 
-    fn newest(&self, current: &mut Option<Arc<SnapshotFile>>) -> io::Result<Option<(SnapshotMeta, Source)>> {
-        let Some(pointer) = self.pointer() else { return Ok(None) };
-        let mut reader = Reader::new(pointer.meta.clone(), "snapshot pointer");
-        let meta = SnapshotMeta::read(&mut reader).map_err(io::Error::other)?;
-        if pointer.file.is_empty() {
-            return Ok(Some((meta, Source::Inline(pointer.inline))));
-        }
-        let Some(files) = &self.files else {
-            return Err(damaged("an in-memory log points to a snapshot file"));
-        };
-        let file = match &*current {
+    /// Returns the newest snapshot, and the rows of the tree at that moment. This blocks.
+    fn newest(&self) -> io::Result<Option<(SnapshotMeta, Source, Option<TreeBase>)>> {
+        let mut found: Option<(String, io::Result<SnapshotFile>)> = None;
+        loop {
+            // While this lock is held, the tree cannot get ahead of the snapshot.
+            let mut current = self.current.lock();
+            let Some(pointer) = self.pointer() else { return Ok(None) };
+            let mut reader = Reader::new(pointer.meta.clone(), "snapshot pointer");
+            let meta = SnapshotMeta::read(&mut reader).map_err(io::Error::other)?;
             // Use the cached handle only if the log still points to its file. The pointer can change without this
             // store's knowledge. Suppose that the replica is restarted during a snapshot build, while the process keeps
             // running. The replica's previous instance may still finish that build, and make the log point to the new
             // snapshot.
-            Some(file) if file.name() == pointer.file => file.clone(),
-            _ => {
-                let found = SnapshotFile::find(files, &self.threads, &pointer.file);
-                let found = found.map_err(|error| match error.kind() {
+            let source = if pointer.file.is_empty() {
+                Source::Inline(pointer.inline)
+            } else if let Some(file) = current.clone().filter(|file| file.name() == pointer.file) {
+                Source::File(file)
+            } else if let Some((_, file)) = found.take().filter(|(name, _)| *name == pointer.file) {
+                let file = file.map_err(|error| match error.kind() {
                     io::ErrorKind::NotFound => damaged("the log points to this snapshot, but its file is missing"),
                     _ => error,
-                });
-                current.insert(Arc::new(found?)).clone()
-            }
-        };
-        Ok(Some((meta, Source::File(file))))
+                })?;
+                Source::File(current.insert(Arc::new(file)).clone())
+            } else {
+                // Async tasks take the lock, too. So open the file without it, and then check the pointer again.
+                drop(current);
+                let files = self.files.as_ref().ok_or_else(|| damaged("an in-memory log points to a snapshot file"))?;
+                let file = SnapshotFile::find(files, &self.threads, &pointer.file);
+                found = Some((pointer.file, file));
+                continue;
+            };
+            let tree = self.table.as_ref().and_then(|table| table.tree());
+            return Ok(Some((meta, source, tree.map(|tree| tree.latest()))));
+        }
     }
 
     /// Makes `content` this replica's snapshot. The snapshot is durable when this function returns. The caller must

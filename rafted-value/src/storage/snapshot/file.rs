@@ -55,6 +55,7 @@ impl SnapshotFile {
     /// Finds the file to which the log points, and reads its length.
     pub(super) fn find(files: &SnapshotDir, threads: &Threads, name: &str) -> io::Result<Self> {
         let mut file = Self::without_length(files, threads, name);
+        checked_locks::blocking();
         file.length = files.disk.open_to_read(&file.path)?.len()?;
         Ok(file)
     }

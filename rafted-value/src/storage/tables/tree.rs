@@ -202,8 +202,10 @@ impl Tree {
         self.place.folder.while_open(|| head.write_with(&*self.files, changes.map(Ok)))?;
         self.freed_bytes.fetch_add(freed, Relaxed);
         let mut latest = self.latest.lock();
-        *latest =
-            Arc::new(Generation { head, view: RwLock::new(self.files.view()), scans: 0.into(), lookups: 0.into() });
+        let next = Generation { head, view: RwLock::new(self.files.view()), scans: 0.into(), lookups: 0.into() };
+        let _old = std::mem::replace(&mut *latest, Arc::new(next));
+        // Dropping the old view may remove files, which must not happen under the lock.
+        drop(latest);
         Ok(())
     }
 
