@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use checked_locks::{Mutex, Published, Subscription};
+use checked_locks::{Mutex, Published, Subscription, waits_for_disk};
 use rafted_value::{Store, WireError, messages};
 
 use crate::bootstrap::{Bootstrap, BootstrapRole, Event};
@@ -74,7 +74,7 @@ pub(crate) struct NodeStateFile {
 impl NodeStateFile {
     pub(crate) fn open(store: &Store) -> Result<Arc<Self>, FleetError> {
         let current = Published::new(Arc::new(decode(&store.node().extra)?));
-        Ok(Arc::new(Self { store: store.clone(), writing: Mutex::new(()), current }))
+        Ok(Arc::new(Self { store: store.clone(), writing: waits_for_disk(()), current }))
     }
 
     pub(crate) fn get(&self) -> Arc<StoredNodeState> {

@@ -1,11 +1,13 @@
 //! The interface to the file system. This file defines the operations that the crate needs, and implements them for the
 //! real disk. Tests can use a simulated disk instead, which loses and damages unsynced data. All platform-specific file
-//! code is here.
+//! code is here. Each write and sync calls [`blocking`], so tests fail if it happens under a lock of async tasks.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+
+use checked_locks::blocking;
 
 /// A file that any thread can read and write at any offset.
 pub(crate) trait DiskFile: Send + Sync {
@@ -185,14 +187,17 @@ impl Disk for RealDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        blocking();
         Ok(Arc::new(private_file().read(true).truncate(true).open(path)?))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        blocking();
         fs::rename(from, to)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
+        blocking();
         fs::remove_file(path)
     }
 
@@ -209,6 +214,7 @@ impl Disk for RealDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        blocking();
         system::sync_dir(dir)
     }
 
@@ -249,10 +255,12 @@ impl DiskFile for File {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        blocking();
         system::write_at(self, bytes, offset)
     }
 
     fn sync(&self) -> io::Result<()> {
+        blocking();
         self.sync_data()
     }
 }

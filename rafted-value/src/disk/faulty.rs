@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::thread::ThreadId;
 use std::time::Duration;
 
-use checked_locks::Mutex;
+use checked_locks::{Mutex, blocking};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -389,10 +389,12 @@ impl DiskFile for FaultyFile {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        blocking();
         self.disk.inner.lock().write(self.node, bytes, offset)
     }
 
     fn sync(&self) -> io::Result<()> {
+        blocking();
         let hook = self.disk.during_sync.0.lock().clone();
         hook.iter().for_each(|hook| hook());
         let mut inner = self.disk.inner.lock();
@@ -430,6 +432,7 @@ impl Disk for FaultyDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        blocking();
         let mut inner = self.inner.lock();
         inner.opening()?;
         inner.failing_operation()?;
@@ -444,6 +447,7 @@ impl Disk for FaultyDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        blocking();
         let mut inner = self.inner.lock();
         inner.failing_operation()?;
         let node = inner.names.remove(from).ok_or(io::ErrorKind::NotFound)?;
@@ -452,6 +456,7 @@ impl Disk for FaultyDisk {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
+        blocking();
         let mut inner = self.inner.lock();
         inner.failing_operation()?;
         inner.names.remove(path).ok_or(io::ErrorKind::NotFound)?;
@@ -465,6 +470,7 @@ impl Disk for FaultyDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        blocking();
         let mut inner = self.inner.lock();
         inner.opening()?;
         inner.failing_operation()?;

@@ -614,8 +614,9 @@ impl Handle {
             let _ = thread.join();
         }
         #[cfg(any(test, feature = "test-store"))]
-        if let Some(appender) = self.stepped.lock().take() {
-            in_task::finish(&appender);
+        {
+            let stepped = self.stepped.lock().take();
+            stepped.inspect(|appender| in_task::finish(appender));
         }
         drop(self.directory.lock().take());
     }

@@ -19,7 +19,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use std::{fmt, fs, mem, thread};
 
-use checked_locks::{Mutex, RwLock};
+use checked_locks::{Mutex, RwLock, shared_waits_for_disk, waits_for_disk};
 use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::compaction::{Leveled, PullDown};
 use lsm_tree::config::{CompressionPolicy, PartitioningPolicy, PinningPolicy, RestartIntervalPolicy};
@@ -151,8 +151,8 @@ impl LsmEngine {
             tree,
             committed,
             descriptors: descriptors.clone(),
-            versions: Mutex::default(),
-            changing: RwLock::default(),
+            versions: waits_for_disk(Vec::new()),
+            changing: shared_waits_for_disk(()),
             is_broken: AtomicBool::new(false),
             is_removed: AtomicBool::new(false),
         });

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use checked_locks::AtomicU64;
+use checked_locks::{AtomicU64, waits_for_disk};
 use checked_locks::Mutex;
 use tokio::sync::{Notify, OwnedMutexGuard, Semaphore};
 
@@ -30,7 +30,6 @@ const STEP_BYTES: u64 = 256 << 10;
 const URGENT_STEP_BYTES: u64 = 4 << 20;
 
 /// The state that outlives a restart of the replica within one process.
-#[derive(Default)]
 pub(super) struct TableState {
     /// The tree that the replica's snapshot names.
     pub(super) tree: Mutex<Option<Arc<Tree>>>,
@@ -75,6 +74,12 @@ pub(crate) struct Turn {
 }
 
 impl TableState {
+    fn new() -> Arc<Self> {
+        let (tree, alarm, starts, usage, failed_flush, failed_compaction, pin) = Default::default();
+        let compacting = waits_for_disk(());
+        Arc::new(Self { tree, alarm, starts, usage, failed_flush, failed_compaction, compacting, pin })
+    }
+
     pub(super) fn tree(&self) -> Option<Arc<Tree>> {
         self.tree.lock().clone()
     }
@@ -88,7 +93,7 @@ impl TableState {
 impl ReplicaTable {
     /// Takes over the table. Tasks that an earlier start of the replica has left behind get no further turn.
     pub(crate) async fn start(tables: Arc<Tables>, wal: Wal, replica: u64) -> Arc<Self> {
-        let state = tables.replicas.lock().entry(replica).or_default().clone();
+        let state = tables.replicas.lock().entry(replica).or_insert_with(TableState::new).clone();
         let mut starts = state.starts.clone().lock_owned().await;
         *starts += 1;
         let (usage, freed_bytes, backlog_bytes, may_compact, draft) = Default::default();

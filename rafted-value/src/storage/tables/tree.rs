@@ -6,8 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{fmt, io};
 
-use checked_locks::{AtomicBool, AtomicU64};
-use checked_locks::{Mutex, RwLock};
+use checked_locks::{AtomicBool, AtomicU64, Mutex, RwLock, shared_waits_for_disk, waits_for_disk};
 use tokio::sync::Notify;
 
 use super::read_times::ReadTimes;
@@ -107,7 +106,7 @@ pub(super) fn replica_of(name: &str) -> Option<u64> {
 
 impl Folder {
     pub(super) fn new(engine: Arc<dyn Engine>, threads: Threads, gap_bytes: u64) -> Self {
-        Self { engine, threads, gap_bytes, is_open: RwLock::new(true) }
+        Self { engine, threads, gap_bytes, is_open: shared_waits_for_disk(true) }
     }
 
     pub(super) fn close(&self) -> bool {
@@ -171,7 +170,7 @@ impl Tree {
         let freed_bytes = AtomicU64::new(if files.stats().has_deletions { head.freed_bytes } else { 0 });
         let latest =
             Mutex::new(Arc::new(Generation { head, view: RwLock::new(view), scans: 0.into(), lookups: 0.into() }));
-        Ok(Arc::new(Self { files, latest, freed_bytes, compacting: Mutex::new(()), alarm: alarm.clone(), place }))
+        Ok(Arc::new(Self { files, latest, freed_bytes, compacting: waits_for_disk(()), alarm: alarm.clone(), place }))
     }
 
     pub(crate) fn name(&self) -> &str {

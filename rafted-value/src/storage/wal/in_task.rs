@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use checked_locks::Mutex;
+use checked_locks::{Mutex, waits_for_disk};
 
 use super::appender::{AppendStep, Appender, FULL_RETRY};
 use super::queue::LogPhase;
@@ -19,7 +19,8 @@ impl Wal {
     /// Opens or creates the log in `dir`, and runs the appender in a task instead of a thread.
     pub(crate) fn open_in_task(disk: Arc<dyn Disk>, dir: &Path, config: WalConfig) -> Result<Wal, WalError> {
         let (wal, appender) = Self::open_stepped(disk.clone(), dir, config)?;
-        let appender = Arc::new(Mutex::new(appender));
+        // The task may hold this lock during writes, because a simulated disk never hangs a thread.
+        let appender = Arc::new(waits_for_disk(appender));
         *wal.handle.stepped.lock() = Some(appender.clone());
         drop(crate::runtime::spawn(run(appender, wal.handle.shared.clone(), disk)));
         Ok(wal)
