@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use raft_fleet::info::NodeInfo;
 use raft_fleet::{Fleet, FleetBuilder};
+use raft_kv::run_blocking;
 use rafted_value::LogTime;
 use versioned_types::FIRST_VERSION;
 
@@ -142,7 +143,10 @@ async fn exchange(fleet: &Fleet, registry: &Registry, changed: Entries) -> Resul
         }
     }
     let all = newest(first.into_iter().chain(retirements_of(&nodes)).chain(changed));
-    registry.local.retirements.adopt(all).map_err(|error| error.to_string())?;
+    if newest(known.clone().into_iter().chain(all.clone())) != known {
+        let local = registry.local.clone();
+        run_blocking(move || local.retirements.adopt(all)).await.map_err(|error| error.to_string())?;
+    }
     let value = attribute(registry);
     let is_outdated = |node: &NodeInfo| {
         node.name == fleet.name().as_str()

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use checked_locks::{AtomicU64, waits_for_disk};
 use checked_locks::Mutex;
+use checked_locks::{AtomicU64, waits_for_disk};
 use tokio::sync::{Notify, OwnedMutexGuard, Semaphore};
 
 use self::drafts::Draft;

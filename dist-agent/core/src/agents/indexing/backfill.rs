@@ -206,8 +206,11 @@ impl Backfill {
             pause = MIN_PAUSE;
         }
         if let Some(of) = settled.filter(|_| is_agreed).zip(self.checks.due(self.shard.group(), module)) {
-            let begun = work.check.take().filter(|check| check.of == of);
-            let check = work.check.insert(begun.unwrap_or_else(|| self.plan_check(survey, current, of)));
+            let check = match work.check.take().filter(|check| check.of == of) {
+                Some(begun) => begun,
+                None => self.plan_check(survey, current, of).await,
+            };
+            let check = work.check.insert(check);
             pause = pause.min(self.check(module, check).await?);
         }
         Ok(pause)
@@ -215,13 +218,15 @@ impl Backfill {
 
     /// A shard with few agents checks them all. Otherwise, the first pages begin in different quotas, because the
     /// agents of one quota may be alike.
-    fn plan_check(&self, survey: &Survey, current: Current<'_>, of: (Generation, u64)) -> Check {
+    async fn plan_check(&self, survey: &Survey, current: Current<'_>, of: (Generation, u64)) -> Check {
         let fresh = Vec::from_iter(survey.editions.iter().filter(|(edition, _)| !is_outdated(edition, current, true)));
         let mut check = Check { of, pages: Vec::new(), left: CHECKED_AGENTS };
         for (edition, count) in fresh {
             check.pages.push((edition.clone(), None));
             if *count > CHECKED_AGENTS {
-                let quotas = self.shard.accounts().map(|accounts| accounts.counts).unwrap_or_default();
+                let shard = self.shard.clone();
+                let quotas =
+                    run_blocking(move || shard.accounts()).await.map(|accounts| accounts.counts).unwrap_or_default();
                 let step = quotas.len().div_ceil(CHECKED_AGENTS as usize / CHECK_PAGE_AGENTS as usize).max(1);
                 let start = |quota: &String| (edition.clone(), Some(format!("{quota}/{}/", survey.module)));
                 check.pages.extend(quotas.keys().step_by(step).map(start));

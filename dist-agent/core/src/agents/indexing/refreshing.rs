@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use checked_locks::Mutex;
 use raft_fleet::{Fleet, FleetBuilder};
+use raft_kv::run_blocking;
 use rafted_value::Gate;
 use tokio::time::{Instant, sleep};
 
@@ -50,14 +51,17 @@ pub(crate) fn prepare(fleet: FleetBuilder, registry: &Registry) -> Result<FleetB
 
 /// Keeps the node's record, its file and its attribute up to date.
 pub(crate) async fn follow(fleet: &Fleet, registry: &Registry, nodes: &Nodes) {
-    let (record, mut published) = (&registry.local.generations, String::new());
+    let (record, mut published, mut saved) = (&registry.local.generations, String::new(), None);
     while registry.indexed_modules().len() > 0 {
         update(registry, &nodes.published().indexes);
         follow_forms(registry, nodes);
-        if let Err(error) = record.save() {
-            tracing::debug!(%error, "the refreshes of indexes were not recorded; will retry");
+        let (text, local) = (record.text(), registry.local.clone());
+        if saved.as_ref() != Some(&text) {
+            match run_blocking(move || local.generations.save()).await {
+                Ok(()) => saved = Some(text.clone()),
+                Err(error) => tracing::debug!(%error, "the refreshes of indexes were not recorded; will retry"),
+            }
         }
-        let text = record.text();
         if text != published && fleet.set_attributes([(REFRESHED_ATTRIBUTE, Some(text.as_str()))]).await.is_ok() {
             published = text;
         }

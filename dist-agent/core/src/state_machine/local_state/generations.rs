@@ -16,7 +16,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use checked_locks::{Mutex, RwLock};
+use checked_locks::{Mutex, RwLock, waits_for_disk};
 
 use super::retirements::{read_file, write_file};
 
@@ -69,12 +69,17 @@ pub(crate) fn parse(text: &str) -> impl Iterator<Item = (&str, Generation)> {
     })
 }
 
-#[derive(Default)]
 pub(crate) struct Generations {
     entries: RwLock<BTreeMap<String, Generation>>,
     directory: OnceLock<PathBuf>,
-    /// The content of the file.
+    /// The content of the file. The lock is held while the file is written, so only blocking threads may take it.
     saved: Mutex<String>,
+}
+
+impl Default for Generations {
+    fn default() -> Self {
+        Self { entries: RwLock::default(), directory: OnceLock::new(), saved: waits_for_disk(String::new()) }
+    }
 }
 
 impl Generations {

@@ -7,7 +7,7 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use checked_locks::{Mutex, RwLock};
+use checked_locks::{Mutex, RwLock, blocking, waits_for_disk};
 
 use crate::agent::floors::Floors;
 
@@ -76,6 +76,7 @@ pub(super) fn read_file(path: &Path) -> Result<String, String> {
 
 /// Replaces a file durably.
 pub(super) fn write_file(directory: &Path, name: &str, text: &str) -> io::Result<()> {
+    blocking();
     let unfinished = directory.join(format!("{name}.new"));
     let mut file = File::create(&unfinished)?;
     file.write_all(text.as_bytes())?;
@@ -86,11 +87,19 @@ pub(super) fn write_file(directory: &Path, name: &str, text: &str) -> io::Result
     Ok(())
 }
 
-#[derive(Default)]
 pub(crate) struct Retirements {
     directory: OnceLock<PathBuf>,
     entries: Mutex<Entries>,
     floors: RwLock<Floors>,
+    /// Held while the file is written, so only blocking threads may take it.
+    writing: Mutex<()>,
+}
+
+impl Default for Retirements {
+    fn default() -> Self {
+        let (directory, entries, floors) = Default::default();
+        Self { directory, entries, floors, writing: waits_for_disk(()) }
+    }
 }
 
 impl Retirements {
@@ -110,11 +119,11 @@ impl Retirements {
         self.floors.read().clone()
     }
 
-    /// Stores those entries that are newer than the known ones.
+    /// Stores those entries that are newer than the known ones. This blocks.
     pub(crate) fn adopt(&self, others: Entries) -> io::Result<()> {
-        let mut entries = self.entries.lock();
-        let all = newest(entries.clone().into_iter().chain(others));
-        if all == *entries {
+        let _writing = self.writing.lock();
+        let all = newest(self.entries().into_iter().chain(others));
+        if all == self.entries() {
             return Ok(());
         }
         if let Some(directory) = self.directory.get() {
@@ -123,7 +132,7 @@ impl Retirements {
         let raised = all.iter().filter(|(_, entry)| entry.floor > Retirement::NONE.floor);
         let floors = BTreeMap::from_iter(raised.map(|(module, entry)| (module.clone(), entry.floor)));
         *self.floors.write() = (!floors.is_empty()).then(|| Arc::new(floors));
-        *entries = all;
+        *self.entries.lock() = all;
         Ok(())
     }
 }
