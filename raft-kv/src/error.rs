@@ -216,6 +216,16 @@ impl From<QueryError> for KvError {
     }
 }
 
+/// The error of a request that cannot be encoded, or that does not fit its type.
+pub(crate) fn malformed(reason: impl ToString) -> KvError {
+    NotHappened::Malformed(reason.to_string()).into()
+}
+
+/// The error of a request that has already had an effect. It must not claim that nothing has happened.
+pub(crate) fn interrupted(what: &str, error: KvError) -> KvError {
+    if error.is_unknown() { error } else { UnknownOutcome::Interrupted(format!("{what}: {error}")).into() }
+}
+
 fn version_text(version: Option<u64>) -> String {
     version.map_or_else(|| "no value".to_owned(), |version| format!("version {version}"))
 }

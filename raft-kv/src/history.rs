@@ -7,6 +7,7 @@
 pub(crate) mod rules;
 pub(crate) mod layout;
 
+use itertools::Itertools as _;
 use rafted_value::{Context, LogTime, Table, encode_to_vec};
 
 use self::layout::{GARBAGE_PART, part_of, prefix, row_key, split_first_part, version_of};
@@ -56,17 +57,13 @@ pub(crate) type Page = Option<Vec<(u64, Vec<u8>)>>;
 /// Returns an encoded [`Page`]. `after` is the version after which it begins, in big-endian bytes.
 pub(crate) fn read_page(context: &Context<'_>, names: (&str, &str), since: Option<LogTime>, after: &[u8]) -> Vec<u8> {
     let (start, mut bytes) = (after.first_chunk().copied().map_or(0, u64::from_be_bytes).saturating_add(1), 0);
-    let page: Page = context.table().zip(since).map(|(table, since)| {
-        let (reader, mut page) = (HistoryReader::open(table, names, since), Vec::new());
-        for (version, entry) in reader.entries(start, u64::MAX) {
-            bytes += size_of::<(u64, Vec<u8>)>() + entry.bytes.len();
-            page.push((version, entry.bytes));
-            if bytes >= PAGE_BYTES {
-                break;
-            }
-        }
-        page
-    });
+    let has_room = |(_, entry): &(u64, Vec<u8>)| {
+        bytes += size_of::<(u64, Vec<u8>)>() + entry.len();
+        bytes < PAGE_BYTES
+    };
+    let reader = context.table().zip(since).map(|(table, since)| HistoryReader::open(table, names, since));
+    let entries = reader.as_ref().map(|reader| reader.entries(start, u64::MAX).map(|(id, entry)| (id, entry.bytes)));
+    let page: Page = entries.map(|entries| entries.take_while_inclusive(has_room).collect());
     encode_to_vec(&page).unwrap_or_default()
 }
 

@@ -15,13 +15,13 @@ use checked_locks::{Mutex, Published};
 use futures_util::stream::{self, StreamExt};
 use raft_fleet::info::LedGroup;
 use raft_fleet::{Fleet, FleetBuilder, FleetError, supervise};
-use rafted_value::error::{NotHappened, UnknownOutcome};
+use rafted_value::error::UnknownOutcome;
 use rafted_value::routing::BoxFuture;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::error::{KvError, check_name};
+use crate::error::{KvError, check_name, interrupted, malformed};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 use crate::keyspaces::{KeyspacesCommand, KeyspacesReply, MAX_KEYSPACES};
@@ -175,6 +175,7 @@ impl Kv {
     pub fn open_keyspace<K: KeyedValue>(&self, name: &str, policy: Policy) -> Request<Keyspace<K>> {
         let (kv, name) = (self.clone(), name.to_owned());
         Request::new(CREATE_TIMEOUT, async move |limit| {
+            check_name(&name)?;
             if kv.create(&name, K::NAME, policy, limit).await?.is_some() {
                 kv.wait_until_serving(&name, K::NAME, limit).await?;
             }
@@ -188,8 +189,8 @@ impl Kv {
         record_shards(&self.dispatcher);
     }
 
-    /// Makes the node check once per `tick` whether any value's timeout is due. By default, timeouts
-    /// run within a second after their deadlines.
+    /// Makes the node check once per `tick` whether any value's timeout is due. By default, timeouts run within a
+    /// second after their deadlines.
     pub fn follow_ticks(&self, tick: Duration) {
         self.value_tick.send_replace(tick);
     }
@@ -227,9 +228,10 @@ impl Kv {
     /// Like [`Kv::create_keyspace`], but takes the name of the value type instead of a type parameter.
     pub fn create_keyspace_of_type(&self, name: &str, type_name: &str, policy: Policy) -> Request<()> {
         let (kv, name, type_name) = (self.clone(), name.to_owned(), type_name.to_owned());
-        Request::new(CREATE_TIMEOUT, async move |limit| match kv.create(&name, &type_name, policy, limit).await? {
-            Some(type_name) => Err(KvError::AlreadyExists { name, type_name }),
-            None => Ok(()),
+        Request::new(CREATE_TIMEOUT, async move |limit| {
+            check_name(&name)?;
+            let existing = kv.create(&name, &type_name, policy, limit).await?;
+            existing.map_or(Ok(()), |type_name| Err(KvError::AlreadyExists { name, type_name }))
         })
     }
 
@@ -237,6 +239,7 @@ impl Kv {
     pub fn put_keyspace(&self, name: &str, type_name: &str, policy: Policy) -> Request<PutOutcome> {
         let (kv, name, type_name) = (self.clone(), name.to_owned(), type_name.to_owned());
         Request::new(CREATE_TIMEOUT, async move |limit| {
+            check_name(&name)?;
             match kv.create(&name, &type_name, policy.clone(), limit).await? {
                 None => Ok(PutOutcome::Created),
                 Some(existing) if existing != type_name => {
@@ -389,20 +392,8 @@ impl Kv {
     }
 
     /// Creates a keyspace and waits until its shards serve. If a keyspace with this name exists, returns the name of
-    /// its type.
+    /// its type. The caller must check the name, because drafts have names that users cannot give.
     async fn create(
-        &self,
-        name: &str,
-        type_name: &str,
-        policy: Policy,
-        limit: TimeLimit,
-    ) -> Result<Option<String>, KvError> {
-        check_name(name)?;
-        self.create_unchecked(name, type_name, policy, limit).await
-    }
-
-    /// Like `create`, but accepts any name.
-    async fn create_unchecked(
         &self,
         name: &str,
         type_name: &str,
@@ -471,10 +462,7 @@ fn record_shards(dispatcher: &Dispatcher) {
 /// Converts an error to `KvError::Unknown`. Use this after the `keyspaces` group has accepted a change, because the
 /// change continues even if waiting for it fails.
 fn as_unknown(error: KvError) -> KvError {
-    match error {
-        KvError::Unknown(reason) => KvError::Unknown(reason),
-        other => UnknownOutcome::Interrupted(format!("the change was accepted, but the wait failed: {other}")).into(),
-    }
+    interrupted("the change was accepted, but the wait failed", error)
 }
 
 fn info(route: &Route) -> KeyspaceInfo {
@@ -493,6 +481,6 @@ fn refusal_error(name: &str, reply: KeyspacesReply) -> KvError {
     match reply {
         KeyspacesReply::NotFound => KvError::KeyspaceNotFound { name: name.to_owned() },
         KeyspacesReply::TooMany => KvError::TooManyKeyspaces,
-        _ => NotHappened::Malformed("the reply of the keyspaces group does not match the command".into()).into(),
+        _ => malformed("the reply of the keyspaces group does not match the command"),
     }
 }

@@ -23,6 +23,7 @@ use self::request::TimeLimit;
 use crate::hash::{HashRange, KeyHash, Remainder};
 use crate::keyspaces::{KeyspaceRecord, KeyspaceState, Table};
 use crate::policy::Policy;
+use crate::rows::{batch::RowBatch, layout::hash_of};
 use crate::shard::{Destination, ShardId};
 
 /// A page of a restore waits at most this part of its timeout for a move, so that a stuck move cannot fail the restore.
@@ -182,6 +183,15 @@ impl Routing {
 }
 
 impl Route {
+    /// Returns the entries after the first `done` ones that belong to one shard, and the first hash among them.
+    pub(crate) fn next_part(&self, page: &RowBatch, done: u32) -> Option<(KeyHash, RowBatch)> {
+        let mut rest = page.iter().skip(done as usize).peekable();
+        let hash = hash_of(rest.peek()?.0);
+        let (range, mut part) = (self.shard(hash).map_or(HashRange::ALL, |shard| shard.range), RowBatch::default());
+        rest.take_while(|(name, _)| range.contains(hash_of(name))).for_each(|(name, bytes)| part.push(name, bytes));
+        Some((hash, part))
+    }
+
     fn new(revision: u64, id: u64, keyspace: KeyspaceRecord) -> Self {
         let shard = |(shard, range)| {
             let group = Arc::from(ShardId { keyspace: id, shard }.group());

@@ -328,11 +328,6 @@ impl RowChanges {
         self.changed.unwritten.0.len() + self.changed.heads.len() * size_of::<Head>()
     }
 
-    /// Whether the changes make these rows larger.
-    pub fn enlarge(&self, rows: &Rows) -> bool {
-        self.growth_bytes(rows) > 0
-    }
-
     /// Returns how much the changes add to [`Rows::memory_bytes`]. The result is negative if the rows shrink.
     pub fn growth_bytes(&self, rows: &Rows) -> i64 {
         let size = |head: &Head| head.bytes + head.len * OVERHEAD_BYTES_PER_ROW;

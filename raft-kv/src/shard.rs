@@ -311,11 +311,10 @@ impl<K: KeyedValue> Value for Shard<K> {
     }
 
     fn table_query(&self, context: &Context<'_>, query: Self::Query) -> Result<LongQuery<Self::Answer>, Self::Query> {
-        let later: Result<LongQuery<Self::Answer>, _> = match query {
+        match query {
             ShardQuery::AtCheckpoint(query) => Ok(self.read_checkpoint_later(context, *query)),
-            query => self.get_later(context, query),
-        };
-        later.or_else(|query| self.answer_later(context, query))
+            query => self.get_later(context, query).or_else(|query| self.answer_later(context, query)),
+        }
     }
 
     fn upgrade_command(version: u32, bytes: &[u8]) -> Result<Self::Command, UpgradeError> {
@@ -481,8 +480,8 @@ impl<K: KeyedValue> Shard<K> {
 
     /// Returns the earliest deadline of the keys that the shard serves.
     pub fn next_deadline(&self) -> Option<LogTime> {
-        let range = self.served()?;
-        self.cells.next_deadline(range).into_iter().chain(self.keys().next_parked_deadline(range)).min()
+        let first = self.keys().due_keys(LogTime::from_millis(u64::MAX), self.served()?).next()?;
+        self.keys().version_and_deadline(first.as_str())?.1
     }
 
     /// Whether the changes of this key are recorded.

@@ -138,12 +138,6 @@ impl KeyedValue for AgentCell {
         local(context).map_or(DEFAULT_HANDLER_LIMIT, LocalState::handler_limit)
     }
 
-    /// Never called. A command needs the registry, so [`KeyedValue::command_in`] handles it and gets the registry from
-    /// the context.
-    fn command(_: Option<&Self>, _: &str, _: AgentCommand) -> Outcome<Self, AgentReply> {
-        refuse(Refusal::UnknownModule)
-    }
-
     /// Never called. A query needs the registry, so [`KeyedValue::query_in`] handles it and gets the registry from the
     /// context.
     fn query(&self, _: &str, _: AgentQuery) -> AgentAnswer {

@@ -16,6 +16,7 @@ use super::KeyedValue;
 ///
 /// [`KeyedValue::deadline`], [`KeyedValue::timeout`] and [`Outcome::ran`](super::Outcome::ran) must also give the same
 /// results in both programs. If you need different behaviour during the upgrade, add a new command.
+#[allow(unused_variables, reason = "the defaults ignore their arguments")]
 pub trait OlderForm<K: KeyedValue>: Wire + Clone {
     /// The old format of the commands.
     type Command: Wire;
@@ -36,7 +37,6 @@ pub trait OlderForm<K: KeyedValue>: Wire + Clone {
     /// `None`, the shard does not compact its log, as if [`OlderForm::IS_WRITTEN`] was false. To avoid that, convert
     /// every value that old commands can produce.
     fn downgrade(value: &K) -> Option<Self> {
-        let _ = value;
         None
     }
 
@@ -46,7 +46,6 @@ pub trait OlderForm<K: KeyedValue>: Wire + Clone {
     /// Converts a command for nodes that still run the older program. If this returns `None`, as it does by default,
     /// the command is refused until all nodes are upgraded.
     fn downgrade_command(command: &K::Command) -> Option<Self::Command> {
-        let _ = command;
         None
     }
 }

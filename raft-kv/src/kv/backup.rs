@@ -134,7 +134,7 @@ impl Kv {
             let keeper = tokio::spawn({
                 let (kv, draft, type_name) = (self.clone(), draft.clone(), type_name.to_owned());
                 async move {
-                    let result = kv.create_unchecked(&draft, &type_name, policy, TimeLimit::new(STEP_TIMEOUT)).await;
+                    let result = kv.create(&draft, &type_name, policy, TimeLimit::new(STEP_TIMEOUT)).await;
                     let _ = report.send(result);
                     let _ = ended.await;
                     kv.delete_draft(&draft).await;

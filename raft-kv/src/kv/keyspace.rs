@@ -17,13 +17,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
-use rafted_value::error::{NotHappened, UnknownOutcome};
+use rafted_value::error::NotHappened;
 use rafted_value::{CommandError, Wire, awaited, encode_to_vec};
 
 pub use self::idempotency_key::IdempotencyKey;
 pub use self::many::{PrefixCursor, Scan, ScanCursor};
 use self::sorted::Sorted;
-use crate::error::{KvError, check_client, check_key};
+use crate::error::{KvError, check_client, check_key, interrupted, malformed};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 use crate::routing::Route;
@@ -378,7 +378,7 @@ impl<K: KeyedValue> CheckedRun<K> {
             if !(MIN_KEPT_FOR..=MAX_KEPT_FOR).contains(&keep) {
                 let allowed = format!("{MIN_KEPT_FOR:?} to {MAX_KEPT_FOR:?} are allowed");
                 let reason = format!("a request cannot be remembered for {keep:?}: only {allowed}");
-                return Err(NotHappened::Malformed(reason).into());
+                return Err(malformed(reason));
             }
             run.once = Some(once.clone().kept_for(keep));
         }
@@ -408,10 +408,7 @@ fn add_answer<T>(answers: &mut BTreeMap<HashRange, T>, range: HashRange, answer:
 /// If a request has already changed some keys, converts its error to `KvError::Unknown`, so that the error does not
 /// claim that nothing happened.
 fn error_after_changes(keys: u64, error: KvError) -> KvError {
-    match error {
-        error if keys == 0 || error.is_unknown() => error,
-        error => UnknownOutcome::Interrupted(format!("the request failed after changing {keys} keys: {error}")).into(),
-    }
+    if keys == 0 { error } else { interrupted(&format!("the request failed after changing {keys} keys"), error) }
 }
 
 /// Picks the error to report for a request: the first `KvError::Unknown`, or otherwise the first error.
@@ -584,10 +581,6 @@ fn merge(pages: Vec<Page>, limit: u32) -> Page {
     });
     let merged = Sorted::merge(parts.collect(), limit as usize, false, String::as_bytes);
     Page { keys: merged.items, more: merged.reached.is_some() }
-}
-
-fn malformed(reason: impl ToString) -> KvError {
-    NotHappened::Malformed(reason.to_string()).into()
 }
 
 fn encode_query<Q: Wire>(query: &Q) -> Result<Vec<u8>, KvError> {

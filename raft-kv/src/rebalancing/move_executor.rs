@@ -12,7 +12,7 @@ use rafted_value::error::{NotHappened, QueryError};
 
 use crate::keyspaces::move_state::{CopyAction, Ended, Move, MoveKind, MoveStep, next_copy};
 use crate::rebalancing::group_ops::{EffectError, GroupOps, add_group, remove_group};
-use crate::shard::{Chunk, Cursor, Ending, Frozen, ShardId, ShardStats, Step, StepRefused, StepTaken, Transfer};
+use crate::shard::{Chunk, Cursor, Ending, Frozen, ShardId, Step, StepRefused, StepTaken, Transfer};
 use crate::types::shard_groups::{ChunkRequest, ShardGroups};
 
 /// Carries out the steps of one move.
@@ -67,17 +67,17 @@ impl Mover<'_> {
             }
             MoveStep::Open => {
                 let transfer = Transfer { workflow, range };
-                self.step_at_target(Step::Receive { id: self.shard(target), transfer }).await?;
-                self.step_at_source(Step::Send { transfer }).await?;
+                self.step_at(target, Step::Receive { id: self.shard(target), transfer }).await?;
+                self.step_at(source, Step::Send { transfer }).await?;
             }
             MoveStep::Copy | MoveStep::Finish(_) => drop(self.copy().await?),
             MoveStep::Freeze => return self.freeze().await,
-            MoveStep::Own(frozen) => drop(self.step_at_target(Step::Own { workflow, frozen }).await?),
-            MoveStep::Drop => drop(self.step_at_source(Step::Drop { workflow, target: Some(target) }).await?),
+            MoveStep::Own(frozen) => drop(self.step_at(target, Step::Own { workflow, frozen }).await?),
+            MoveStep::Drop => drop(self.step_at(source, Step::Drop { workflow, target: Some(target) }).await?),
             MoveStep::Sweep => self.sweep(source).await?,
             MoveStep::RemoveSource => remove_group(self.group_ops, self.shard(source)).await?,
             MoveStep::Abandon => return self.abandon().await,
-            MoveStep::Unfreeze => drop(self.step_at_source(Step::Unfreeze { workflow }).await?),
+            MoveStep::Unfreeze => drop(self.step_at(source, Step::Unfreeze { workflow }).await?),
             MoveStep::RemoveTarget => remove_group(self.group_ops, self.shard(target)).await?,
         }
         Ok(Ended::Done)
@@ -92,13 +92,14 @@ impl Mover<'_> {
     /// from the source while the previous chunk is written to the target's log.
     async fn copy(&self) -> Result<u32, EffectError> {
         let (workflow, Move { source, target, .. }) = (self.workflow, self.range_move);
+        let stats = |shard: u64| self.shards.stats(self.shard(shard).group(), STEP_TIMEOUT);
         loop {
-            let (source, target) = (self.stats(source).await?, self.stats(target).await?);
-            let next = next_copy(workflow, &source, &target, self.freeze_threshold).ok_or(EffectError::NotInMove)?;
+            let (from, to) = (stats(source).await?, stats(target).await?);
+            let next = next_copy(workflow, &from, &to, self.freeze_threshold).ok_or(EffectError::NotInMove)?;
             tracing::debug!(workflow, ?next, "next action of a copy");
             match next {
                 CopyAction::Ends { finished } => return Ok(finished),
-                CopyAction::Round(round) => drop(self.step_at_source(Step::Round { workflow, round }).await?),
+                CopyAction::Round(round) => drop(self.step_at(source, Step::Round { workflow, round }).await?),
                 CopyAction::Copy { round, chunk, from } => {
                     self.copy_from(ChunkRequest { workflow, round, chunk, from }).await?;
                 }
@@ -135,12 +136,12 @@ impl Mover<'_> {
         loop {
             // Copy the latest changes, so that few are left to copy while the range is frozen.
             let finished = self.copy().await?;
-            let taken = self.step_at_source(Step::Freeze { workflow, finished }).await;
+            let taken = self.step_at(self.range_move.source, Step::Freeze { workflow, finished }).await;
             if !matches!(taken, Err(EffectError::Refused(StepRefused::HasBacklog))) {
                 let StepTaken { round, last_version, log_time, .. } = taken?;
                 return Ok(Ended::Frozen(Frozen { round, last_version, log_time }));
             }
-            self.step_at_source(Step::Round { workflow, round: finished + 1 }).await?;
+            self.step_at(self.range_move.source, Step::Round { workflow, round: finished + 1 }).await?;
         }
     }
 
@@ -156,7 +157,7 @@ impl Mover<'_> {
         if self.range_move.kind == MoveKind::Split {
             self.add_target().await?;
         }
-        match self.step_at_target(Step::Abandon { workflow: self.workflow }).await {
+        match self.step_at(self.range_move.target, Step::Abandon { workflow: self.workflow }).await {
             Ok(_) => {}
             Err(EffectError::Refused(StepRefused::Gone { highest, ending: Some(Ending::Owned), .. }))
                 if highest == self.workflow =>
@@ -169,21 +170,9 @@ impl Mover<'_> {
         Ok(Ended::Done)
     }
 
-    async fn step_at_source(&self, step: Step) -> Result<StepTaken, EffectError> {
-        self.step_at(self.range_move.source, step).await
-    }
-
-    async fn step_at_target(&self, step: Step) -> Result<StepTaken, EffectError> {
-        self.step_at(self.range_move.target, step).await
-    }
-
     async fn step_at(&self, shard: u64, step: Step) -> Result<StepTaken, EffectError> {
         let group = self.shard(shard).group();
         Ok(self.shards.take(group, step, STEP_TIMEOUT).await??)
-    }
-
-    async fn stats(&self, shard: u64) -> Result<ShardStats, EffectError> {
-        Ok(self.shards.stats(self.shard(shard).group(), STEP_TIMEOUT).await?)
     }
 
     fn shard(&self, shard: u64) -> ShardId {

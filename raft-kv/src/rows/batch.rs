@@ -6,6 +6,8 @@
 //!
 //! The numbers are little-endian.
 
+use std::ops::Deref;
+
 use rafted_value::Table;
 use rafted_value::rkyv::Place;
 use rafted_value::rkyv::rancor::Fallible;
@@ -50,27 +52,27 @@ impl RowBatch {
     }
 }
 
-/// Keeps the format of a `Vec<u8>`, but decodes it with one copy. In a debug build, rkyv decodes it byte by byte.
+/// Gives bytes the format of a `Vec<u8>`, and decodes them with one copy. In a debug build, rkyv copies each byte.
 #[derive(Debug)]
 pub struct InOneCopy;
 
-impl ArchiveWith<Vec<u8>> for InOneCopy {
+impl<B: Deref<Target = [u8]>> ArchiveWith<B> for InOneCopy {
     type Archived = ArchivedVec<u8>;
     type Resolver = VecResolver;
 
-    fn resolve_with(bytes: &Vec<u8>, resolver: VecResolver, out: Place<ArchivedVec<u8>>) {
+    fn resolve_with(bytes: &B, resolver: VecResolver, out: Place<ArchivedVec<u8>>) {
         ArchivedVec::resolve_from_len(bytes.len(), resolver, out);
     }
 }
 
-impl<S: Fallible + Allocator + Writer + ?Sized> SerializeWith<Vec<u8>, S> for InOneCopy {
-    fn serialize_with(bytes: &Vec<u8>, serializer: &mut S) -> Result<VecResolver, S::Error> {
-        ArchivedVec::serialize_from_slice(bytes.as_slice(), serializer)
+impl<B: Deref<Target = [u8]>, S: Fallible + Allocator + Writer + ?Sized> SerializeWith<B, S> for InOneCopy {
+    fn serialize_with(bytes: &B, serializer: &mut S) -> Result<VecResolver, S::Error> {
+        ArchivedVec::serialize_from_slice(&**bytes, serializer)
     }
 }
 
-impl<D: Fallible + ?Sized> DeserializeWith<ArchivedVec<u8>, Vec<u8>, D> for InOneCopy {
-    fn deserialize_with(bytes: &ArchivedVec<u8>, _: &mut D) -> Result<Vec<u8>, D::Error> {
-        Ok(bytes.as_slice().to_vec())
+impl<B: for<'a> From<&'a [u8]>, D: Fallible + ?Sized> DeserializeWith<ArchivedVec<u8>, B, D> for InOneCopy {
+    fn deserialize_with(bytes: &ArchivedVec<u8>, _: &mut D) -> Result<B, D::Error> {
+        Ok(B::from(bytes.as_slice()))
     }
 }

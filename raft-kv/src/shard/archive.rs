@@ -32,9 +32,6 @@ pub(crate) struct AsList;
 /// Some entries of a [`SharedMap`] as a sorted list. Snapshots are written and read in this form.
 pub(crate) type Entries<V> = Vec<(Key, Arc<V>)>;
 
-/// Stores an `Arc<[u8]>` as a plain byte vector.
-pub(crate) struct AsBytes;
-
 opaque!(Key);
 
 impl Key {
@@ -139,26 +136,5 @@ impl<V: Versioned> FieldFormat<Entries<V>> for AsList {
     ) -> Result<Inline, ConversionError> {
         let pairs = Vec::from_iter(entries.iter().map(|(key, value)| (key.clone(), V::clone(value))));
         <Usual as FieldFormat<Vec<(Key, V)>>>::write(&pairs, writer)
-    }
-}
-
-impl ArchiveWith<Arc<[u8]>> for AsBytes {
-    type Archived = ArchivedVec<u8>;
-    type Resolver = VecResolver;
-
-    fn resolve_with(bytes: &Arc<[u8]>, resolver: VecResolver, out: Place<ArchivedVec<u8>>) {
-        ArchivedVec::resolve_from_slice(bytes, resolver, out);
-    }
-}
-
-impl<S: Fallible + Allocator + Writer + ?Sized> SerializeWith<Arc<[u8]>, S> for AsBytes {
-    fn serialize_with(bytes: &Arc<[u8]>, serializer: &mut S) -> Result<VecResolver, S::Error> {
-        ArchivedVec::serialize_from_slice(bytes, serializer)
-    }
-}
-
-impl<D: Fallible + ?Sized> DeserializeWith<ArchivedVec<u8>, Arc<[u8]>, D> for AsBytes {
-    fn deserialize_with(bytes: &ArchivedVec<u8>, _: &mut D) -> Result<Arc<[u8]>, D::Error> {
-        Ok(Arc::from(bytes.as_slice()))
     }
 }

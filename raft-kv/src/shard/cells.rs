@@ -322,21 +322,6 @@ impl<K: KeyedValue> Cells<K> {
         keys.filter(move |key| range.contains(KeyHash::of(key.as_str())))
     }
 
-    /// Returns the earliest deadline in the range.
-    pub(crate) fn next_deadline(&self, range: HashRange) -> Option<LogTime> {
-        let (first, last) = (self.first_cell_of(range), range.upper().0);
-        let mut earliest: Option<LogTime> = None;
-        for (at, lower) in &self.deadlines {
-            if earliest.is_some_and(|earliest| earliest <= *at) {
-                break;
-            }
-            let cell = self.cells.get(lower).filter(|_| (first..=last).contains(lower));
-            let found = cell.and_then(|cell| cell.keys.next_deadline_in(range));
-            earliest = [earliest, found].into_iter().flatten().min();
-        }
-        earliest
-    }
-
     /// Divides the cell that contains `at`, so that `at` becomes a cell boundary.
     pub(crate) fn cut(&mut self, at: KeyHash) {
         let Some((&lower, cell)) = self.cells.get_prev(&at.0) else { return };

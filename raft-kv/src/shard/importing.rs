@@ -18,6 +18,7 @@ use crate::hash::KeyHash;
 use crate::keyed_value::{KeyedValue, Outcome};
 use crate::rows::batch::RowBatch;
 use crate::rows::layout::hash_of;
+use crate::rows::staged_value;
 
 const INCOMPLETE: &str = "its earlier pages are missing or have expired: repeat the restore";
 
@@ -75,7 +76,7 @@ impl<K: KeyedValue> Importer<'_, K> {
             }
             Entry::Value(bytes) => read_value::<K>(page.schema, bytes),
             // The parts stay until they expire, because this page may be repeated.
-            Entry::StagedValue { stamp } => match self.shard.rows.staged_value(key, stamp) {
+            Entry::StagedValue { stamp } => match staged_value(self.shard.table(), key, stamp) {
                 Some(bytes) => read_value::<K>(page.schema, &bytes),
                 None => Err(INCOMPLETE.to_owned()),
             },

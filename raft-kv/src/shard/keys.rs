@@ -15,7 +15,6 @@ use super::heap_size::HeapSize;
 use super::tally::CellTally;
 use super::time_index::update_index;
 use crate::envelope::envelope;
-use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::{KeyedValue, Label, Next, OlderForm, RowRole, further_rows};
 use crate::rows::Rows;
 
@@ -233,11 +232,6 @@ impl<K: KeyedValue> Keys<K> {
     /// Returns the keys whose timeouts are due at `now`, with their deadlines, the earliest first.
     pub(crate) fn due(&self, now: LogTime) -> impl Iterator<Item = &(LogTime, Key)> {
         self.deadlines.iter().take_while(move |(at, _)| *at <= now)
-    }
-
-    /// Returns the earliest deadline of the keys in the hash range.
-    pub(crate) fn next_deadline_in(&self, range: HashRange) -> Option<LogTime> {
-        self.deadlines.iter().find(|(_, key)| range.contains(KeyHash::of(key.as_str()))).map(|(at, _)| *at)
     }
 
     /// Returns the keys for which the leader has work to do, in order.

@@ -277,10 +277,6 @@ impl RowStore {
         self.write(tracker, &Staged::key(hash, page.stamp), Some(&staged.to_bytes()));
     }
 
-    pub(super) fn staged_value(&self, key: &str, stamp: u64) -> Option<Vec<u8>> {
-        crate::rows::staged_value(&self.table, key, stamp)
-    }
-
     /// Turns the staged rows of a hash into garbage. They do not name their key, so this also affects another key with
     /// the same hash. A restore of that key then fails, and can be repeated.
     pub(super) fn drop_staged(&mut self, tracker: &mut Tracker<'_>, hash: KeyHash) {

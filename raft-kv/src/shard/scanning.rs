@@ -11,8 +11,6 @@ use crate::keyed_value::KeyedValue;
 /// directly after their key. So it would read the rest of the page again.
 const MANY_ROWS_BYTES: u64 = 256 << 10;
 
-type Measured<A> = (Option<A>, usize);
-
 /// The arguments for one page of a scan.
 pub(super) struct ScanPage {
     pub(super) range: HashRange,
@@ -33,13 +31,19 @@ impl ScanPage {
         let upper = stored.moves.serves(from)?.upper().min(self.range.upper());
         let (&Self { max_bytes, now, .. }, limit) = (self, clamp_limit(self.limit.max(1)));
         let walked = HashRange::new(from, upper).map(|part| stored.walk_records(part, self.after.as_deref(), limit));
+        // `KeyedValue::size` says nothing about the size of the answer, so this also measures it.
+        let ask = |key: &str, value: &K| -> Result<(Option<K::Answer>, usize), WireError> {
+            let Some(query) = &self.query else { return Ok((None, 0)) };
+            let answer = K::REMOTE_QUERIES.answer(value, context, now, key, decode(query)?);
+            encode(&answer).map(|bytes| (Some(answer), bytes.len()))
+        };
         let (mut keys, mut deadlines, mut bytes, mut next) = (Vec::new(), Vec::new(), 0, None);
         for (at, found) in walked.into_iter().flatten().enumerate() {
             let (key, mut has_many_rows) = (found.0.1.as_str(), false);
             // Skip keys without a value. The walk returns such a key if the key still has idempotency records
             // (`idempotency.rs`).
             if let Some(record) = stored.record_in(&found).filter(|record| !record.has_expired(|| now)) {
-                let (answer, answer_bytes) = match self.ask(context, key, &record.value) {
+                let (answer, answer_bytes) = match ask(key, &record.value) {
                     Ok(found) => found,
                     Err(error) => return Ok(ShardAnswer::Unreadable(error.to_string())),
                 };
@@ -59,18 +63,5 @@ impl ScanPage {
             }
         }
         Ok(ShardAnswer::ScannedWithDeadlines(Box::new((Scanned { keys, upper, next }, deadlines))))
-    }
-
-    /// Runs the query, if there is one. `KeyedValue::size` says nothing about the size of the answer, so this also
-    /// measures it.
-    fn ask<K: KeyedValue>(
-        &self,
-        context: &Context<'_>,
-        key: &str,
-        value: &K,
-    ) -> Result<Measured<K::Answer>, WireError> {
-        let Some(query) = &self.query else { return Ok((None, 0)) };
-        let answer = K::REMOTE_QUERIES.answer(value, context, self.now, key, decode(query)?);
-        encode(&answer).map(|bytes| (Some(answer), bytes.len()))
     }
 }

@@ -8,7 +8,7 @@ use raft_fleet::LedReplica;
 use rafted_value::error::NotHappened;
 use rafted_value::{Context, LogTime, encode_to_vec};
 
-use crate::error::KvError;
+use crate::error::{KvError, malformed};
 use crate::index::{IndexGroup, KeyTerms, in_batches};
 use crate::keyed_value::KeyedValue;
 use crate::shard::{Accounts, MAX_KEYS_PER_REQUEST, Shard, ShardCommand, ShardReply, Ticked};
@@ -70,7 +70,7 @@ impl<K: KeyedValue> LedShard<K> {
         limit: u32,
         query: K::Query,
     ) -> Result<IndexedKeys, KvError> {
-        let query = encode_to_vec(&query).map_err(|error| NotHappened::Malformed(error.to_string()))?;
+        let query = encode_to_vec(&query).map_err(malformed)?;
         let of = KeySet::Edition { group: group.to_owned(), edition: edition.to_vec() };
         let query = IndexQuery::Keys { of, after: after.map(str::to_owned), limit, query };
         let answer = self.replica.query_local(ShardQuery::Index(Box::new(query))).await?;

@@ -213,7 +213,8 @@ pub(crate) fn check_growth(
     let grows = |handled: &HandlerOutcome| {
         let before = cell.and_then(AgentCell::stored).map(|state| module.counted_bytes(state.bytes));
         let is_larger = matches!(&handled.next, StateChange::Set(next) if Some(module.counted_bytes(next)) > before);
-        let has_more_rows = handled.rows.as_ref().zip(cell).is_some_and(|(rows, cell)| rows.enlarge(&cell.rows));
+        let has_more_rows =
+            handled.rows.as_ref().zip(cell).is_some_and(|(rows, cell)| rows.growth_bytes(&cell.rows) > 0);
         let sends = handled.effects.iter().any(|kind| !kind.is_withdrawal() && !kind.is_erasure());
         is_larger || has_more_rows || sends || handled.told.is_some()
     };

@@ -13,18 +13,16 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use rafted_value::blocks::{Fields, FileError, put};
-use rafted_value::error::{NotHappened, UnknownOutcome};
-use rafted_value::{WireError, decode, encode_to_vec};
+use rafted_value::{decode, encode_to_vec};
 
 use super::error::BackupError;
-use crate::error::KvError;
-use crate::hash::{HashRange, KeyHash};
+use crate::error::{KvError, interrupted, malformed};
+use crate::hash::KeyHash;
 use crate::kv::Kv;
 use crate::policy::Policy;
 use crate::routing::dispatcher::Target;
 use crate::routing::request::TimeLimit;
 use crate::rows::batch::RowBatch;
-use crate::rows::layout::hash_of;
 use crate::shard::{CheckpointQuery, CheckpointRead, Entry, Import, Imported, SaveCursor, SavePlace};
 use crate::types::saved_pages::SavedPages;
 
@@ -113,8 +111,7 @@ impl Kv {
             loop {
                 let route = self.dispatcher.route(keyspace, &page.type_name, limit).await;
                 let route = route.map_err(|error| after_entries(total.handled, error))?;
-                let range_of = |hash: KeyHash| route.shard(hash).map_or(HashRange::ALL, |shard| shard.range);
-                let Some((hash, entries)) = next_part(&page.entries, total.handled, range_of) else { return Ok(total) };
+                let Some((hash, entries)) = route.next_part(&page.entries, total.handled) else { return Ok(total) };
                 if total.handled == 0 {
                     self.dispatcher.routing.yield_to_move(keyspace, hash, timeout).await;
                 }
@@ -159,23 +156,7 @@ fn count_keys(entries: &RowBatch) -> Result<u64, FileError> {
     counts.sum::<Option<u64>>().ok_or(FileError::Unknown)
 }
 
-/// Returns the entries after the first `done` ones that belong to one shard, and the first hash among them.
-fn next_part(page: &RowBatch, done: u32, range_of: impl Fn(KeyHash) -> HashRange) -> Option<(KeyHash, RowBatch)> {
-    let mut rest = page.iter().skip(done as usize).peekable();
-    let hash = hash_of(rest.peek()?.0);
-    let (range, mut part) = (range_of(hash), RowBatch::default());
-    rest.take_while(|(name, _)| range.contains(hash_of(name))).for_each(|(name, bytes)| part.push(name, bytes));
-    Some((hash, part))
-}
-
 /// Once some entries are written, an error must not claim that nothing has happened.
 fn after_entries(written: u32, error: KvError) -> KvError {
-    if written == 0 || error.is_unknown() {
-        return error;
-    }
-    UnknownOutcome::Interrupted(format!("a page of the backup is only partly written: {error}")).into()
-}
-
-fn malformed(error: WireError) -> KvError {
-    NotHappened::Malformed(error.to_string()).into()
+    if written == 0 { error } else { interrupted("a page of the backup is only partly written", error) }
 }

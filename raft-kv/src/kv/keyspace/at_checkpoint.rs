@@ -2,18 +2,16 @@
 
 use std::time::Duration;
 
-use rafted_value::error::NotHappened;
-use rafted_value::{LogTime, WireError, decode, encode_to_vec};
+use rafted_value::{LogTime, decode, encode_to_vec};
 
 use super::{Keyspace, Scan, ScanCursor, encode_query, error_after_changes};
-use crate::error::KvError;
+use crate::error::{KvError, malformed};
 use crate::hash::{HashRange, KeyHash, fingerprint};
 use crate::keyed_value::KeyedValue;
 use crate::routing::dispatcher::{Target, unpack};
 use crate::routing::request::{DEFAULT_TIMEOUT, Request, TimeLimit};
 use crate::rows::MAX_ROW_BYTES;
 use crate::rows::batch::RowBatch;
-use crate::rows::layout::hash_of;
 use crate::shard::{
     CheckpointQuery, CheckpointRead, MAX_KEYS_PER_REQUEST, Once, Remembered, RequestCursor, RequestPage, Scanned,
     Shard, ShardAnswer, ShardCommand, ShardQuery, ShardReply, StagedRows, VersionPage, VersionScan,
@@ -44,7 +42,7 @@ impl<K: KeyedValue> Keyspace<K> {
             let read = unpack! {
                 ShardAnswer::ScannedWithDeadlines(scanned) => Ok(Some(*scanned)),
                 ShardAnswer::NotFound => Ok(None),
-                ShardAnswer::Unreadable(reason) => Err(NotHappened::Malformed(reason)),
+                ShardAnswer::Unreadable(reason) => Err(malformed(reason)),
             };
             let page = keyspace.dispatcher.query::<Shard<K>, _>(target, &query, limit, read).await??;
             let Some((Scanned { keys, upper, next }, deadlines)) = page else { return Ok(None) };
@@ -75,9 +73,9 @@ impl<K: KeyedValue> Keyspace<K> {
         let read = unpack! {
             ShardAnswer::VersionPage(page) => Ok(Some(*page)),
             ShardAnswer::NotFound => Ok(None),
-            ShardAnswer::Unreadable(reason) => Err(NotHappened::Malformed(reason)),
+            ShardAnswer::Unreadable(reason) => Err(malformed(reason)),
         };
-        Ok(self.dispatcher.query::<Shard<K>, _>(target, &query, TimeLimit::new(limit), read).await??)
+        self.dispatcher.query::<Shard<K>, _>(target, &query, TimeLimit::new(limit), read).await?
     }
 
     /// Returns the id of the keyspace, as a [`ScanCursor`] needs it.
@@ -99,9 +97,9 @@ impl<K: KeyedValue> Keyspace<K> {
         let read = unpack! {
             ShardAnswer::Got { answer, .. } => Ok(Some(answer)),
             ShardAnswer::NotFound => Ok(None),
-            ShardAnswer::Unreadable(reason) => Err(NotHappened::Malformed(reason)),
+            ShardAnswer::Unreadable(reason) => Err(malformed(reason)),
         };
-        Ok(self.dispatcher.query::<Shard<K>, _>(self.target(key), &query, TimeLimit::new(limit), read).await??)
+        self.dispatcher.query::<Shard<K>, _>(self.target(key), &query, TimeLimit::new(limit), read).await?
     }
 
     /// Keeps the checkpoint `id` of the one shard that has `key` for the time `keep`. With `is_new`, takes it first.
@@ -149,7 +147,6 @@ impl<K: KeyedValue> Keyspace<K> {
         from: &[u8],
         limit: Duration,
     ) -> Result<Option<(RowBatch, Option<Vec<u8>>)>, KvError> {
-        let malformed = |error: WireError| NotHappened::Malformed(error.to_string());
         let from = Box::new(if from.is_empty() { RequestCursor::START } else { decode(from).map_err(malformed)? });
         let target = Target { hash: from.hash, ..self.target("") };
         let query = match checkpoint {
@@ -168,29 +165,16 @@ impl<K: KeyedValue> Keyspace<K> {
     /// Adds a page from [`Keyspace::save_requests`] to the records of named requests. A page may be added twice.
     #[doc(hidden)]
     pub async fn restore_requests(&self, page: &RowBatch, limit: Duration) -> Result<(), KvError> {
-        let (limit, mut done) = (TimeLimit::new(limit), 0);
-        while let Some((first, _)) = page.iter().nth(done) {
-            let restored = self.restore_first_requests(hash_of(first), (page, done), limit).await;
-            done += restored.map_err(|error| error_after_changes(done as u64, error))? as usize;
+        let (limit, mut done) = (TimeLimit::new(limit), 0_u32);
+        while page.iter().nth(done as usize).is_some() {
+            let route = self.route(limit).await.map_err(|error| error_after_changes(done.into(), error))?;
+            let Some((hash, part)) = route.next_part(page, done) else { break };
+            let (target, command) = (Target { hash, ..self.target("") }, ShardCommand::RestoreRequests(Box::new(part)));
+            let read = unpack!(ShardReply::RestoredRequests(count) => count);
+            let taken = self.dispatcher.command::<Shard<K>, u32>(target, None, &command, limit, read).await;
+            done += taken.map_err(|error| error_after_changes(done.into(), error))?;
         }
         Ok(())
-    }
-
-    /// Sends the entries after `done` that belong to the shard of `hash`. Returns how many of them it has taken.
-    async fn restore_first_requests(
-        &self,
-        hash: KeyHash,
-        (page, done): (&RowBatch, usize),
-        limit: TimeLimit,
-    ) -> Result<u32, KvError> {
-        let range = self.route(limit).await?.shard(hash).map_or(HashRange::ALL, |shard| shard.range);
-        let mut part = RowBatch::default();
-        for (key, value) in page.iter().skip(done).take_while(|(key, _)| range.contains(hash_of(key))) {
-            part.push(key, value);
-        }
-        let read = unpack!(ShardReply::RestoredRequests(count) => count);
-        let (target, command) = (Target { hash, ..self.target("") }, ShardCommand::RestoreRequests(Box::new(part)));
-        self.dispatcher.command::<Shard<K>, _>(target, None, &command, limit, read).await
     }
 
     async fn send_for_backup(

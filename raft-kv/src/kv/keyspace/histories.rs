@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use rafted_value::{LogTime, decode};
 
-use super::{Keyspace, error_after_changes, malformed, mismatch};
-use crate::error::KvError;
+use super::{Keyspace, error_after_changes, mismatch};
+use crate::error::{KvError, malformed};
 use crate::hash::KeyHash;
 use crate::history::rules::{HistoryRule, HistoryRules};
 use crate::history::{Page, PastChange, time_of_version};

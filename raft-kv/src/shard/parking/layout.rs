@@ -28,7 +28,7 @@ use crate::shard::keys::{Record, Stored};
 use crate::shard::requests::KeyClients;
 use crate::shard::version::declared;
 
-const RECORDS: u8 = 128;
+pub(super) const RECORDS: u8 = 128;
 const CLIENTS: u8 = 130;
 const NAMES: u8 = 132;
 const LARGE: u8 = 133;
@@ -385,16 +385,8 @@ pub(super) fn walk<'a>(
     records.merge(clients).dedup_by(|one, other| one.0 == other.0)
 }
 
-/// Like [`walk`], but leaves out the clients. So each key comes with its row.
-pub(super) fn walk_records<'a>(
-    table: &'a Table,
-    range: HashRange,
-    after: Option<&str>,
-) -> impl Iterator<Item = KeyWithRow> + use<'a> {
-    walk_space(table, RECORDS, range, after)
-}
-
-fn walk_space<'a>(
+/// Like [`walk`], for only [`RECORDS`] or [`CLIENTS`]. Each key of a record comes with its row.
+pub(super) fn walk_space<'a>(
     table: &'a Table,
     space: u8,
     range: HashRange,

@@ -152,7 +152,7 @@ impl<'t, K: KeyedValue> KeyReader<'t, K> {
         after: Option<&str>,
         limit: usize,
     ) -> impl Iterator<Item = KeyWithRow> + use<'t, K> {
-        let parked = self.has_parked().then(|| layout::walk_records(self.table, range, after));
+        let parked = self.has_parked().then(|| layout::walk_space(self.table, layout::RECORDS, range, after));
         merge_with_cells(parked.into_iter().flatten(), self.cells.walk(range, after, limit), limit)
     }
 
@@ -201,10 +201,6 @@ impl<'t, K: KeyedValue> KeyReader<'t, K> {
     /// Returns the keys of the range whose timeouts are due at `now`, the earliest first.
     pub(crate) fn due_keys(&self, now: LogTime, range: HashRange) -> impl Iterator<Item = Key> {
         self.cells.due(now, range).cloned().merge(self.parked_due(now, range)).map(|(_, key)| key)
-    }
-
-    pub(crate) fn next_parked_deadline(&self, range: HashRange) -> Option<LogTime> {
-        self.parked_due(LogTime::from_millis(u64::MAX), range).next().map(|(deadline, _)| deadline)
     }
 
     /// Returns the parked keys of one generation that begin with `prefix` and come after `after`, in order.

@@ -51,7 +51,8 @@ use super::replies;
 use super::retention::{KEPT_FOR, Retention, has_expired};
 use crate::envelope::opaque;
 use crate::keyed_value::KeyedValue;
-use crate::shard::archive::{AsBytes, Key, SharedMap};
+use crate::rows::batch::InOneCopy;
+use crate::shard::archive::{Key, SharedMap};
 use crate::shard::message::{Refused, ShardReply, VersionedReply};
 
 /// The maximum number of serials that a client can have in flight on one key. The key keeps the replies to this many of
@@ -148,7 +149,7 @@ pub(crate) enum KeptReply {
     /// The request ran, and this is its reply.
     Reply {
         /// The encoded reply, which snapshots share.
-        #[rkyv(with = AsBytes)]
+        #[rkyv(with = InOneCopy)]
         bytes: Arc<[u8]>,
         /// The version of the key after the request.
         version: Option<u64>,
@@ -165,7 +166,7 @@ pub(crate) enum KeptReply {
         /// The `Recorder::refusal`.
         kind: u8,
         /// The encoded reply. It is empty if it is gone.
-        #[rkyv(with = AsBytes)]
+        #[rkyv(with = InOneCopy)]
         bytes: Arc<[u8]>,
     },
 }
