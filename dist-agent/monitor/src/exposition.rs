@@ -50,17 +50,14 @@ impl Monitor {
         page.machine(&self.measurements, serving.as_deref());
         if let Some(serving) = &serving {
             let streams = self.streams.open();
-            page.put(
-                "dist_agent_stuck_effects",
-                &[],
-                LocalAgents::new(&serving.agents).stuck_effects().map_or(0, |stuck| stuck.agents),
-            );
+            let agents = LocalAgents::new(&serving.agents);
+            page.put("dist_agent_stuck_effects", &[], agents.stuck_effects().map_or(0, |stuck| stuck.agents));
             page.put("dist_agent_listeners", &[], streams.listeners);
             page.put("dist_agent_streams", &[], streams.all());
-            page.put("dist_agent_listened_agents", &[], LocalAgents::new(&serving.agents).listened_agents());
+            page.put("dist_agent_listened_agents", &[], agents.listened_agents());
             page.disks(serving);
             page.backlogs(serving);
-            page.requests(&LocalAgents::new(&serving.agents).requests().totals());
+            page.requests(&agents.requests().totals());
         }
         page.refusals();
         if let Some(Stats { wanted, alive, busy }) = self.app.as_ref().map(|pool| pool.stats()) {

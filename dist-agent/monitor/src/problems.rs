@@ -133,9 +133,8 @@ pub(crate) fn of_cluster(serving: &Serving, is_current: bool) -> Vec<Problem> {
     let nodes = fleet.subscribe_nodes().get();
     let groups = fleet.groups();
     let mut problems = Vec::from_iter(fleet.monitor().cluster_problems(is_current).into_iter().map(with_command));
-    problems.extend(old_programs(&nodes.nodes, &groups, |module| {
-        LocalAgents::new(&serving.agents).version_for_all(module) > 0
-    }));
+    let agents = LocalAgents::new(&serving.agents);
+    problems.extend(old_programs(&nodes.nodes, &groups, |module| agents.version_for_all(module) > 0));
     problems.extend(apps::missing(serving));
     let lacks_disks = serving.agents.nodes().published().lacks_disks();
     problems.extend(full_nodes(&fleet.nodes()).map(|full| full_node(&full, lacks_disks)));
@@ -151,7 +150,8 @@ pub(crate) fn of_this_node(serving: &Serving, measurements: &Measurements, strea
     let memory = low_memory(node, &measurements.usage());
     let slow = slow_disk(node, &measurements.sync_times());
     let effects = effects::of_this_node(serving, now).chain(backlogs::of_this_node(serving));
-    let timeouts = failed_timeouts(node, &LocalAgents::new(&serving.agents).failed_timeouts());
+    let agents = LocalAgents::new(&serving.agents);
+    let timeouts = failed_timeouts(node, &agents.failed_timeouts());
     let forms = changed_forms(node, &serving.agents.registry().local.other_forms.modules_since(LogTime::default()));
     let newer = newer_states(node, &serving.agents.registry().local.newer_states.modules_since(LogTime::default()));
     let certificates = measurements.certificates();
@@ -159,7 +159,7 @@ pub(crate) fn of_this_node(serving: &Serving, measurements: &Measurements, strea
     let fleet = serving.fleet();
     let upgrades = upgrades(node, &fleet.upgrade(), fleet.store().clock().wall());
     let replicas = replicas_setting(node, fleet.config().min_replicas(), fleet.min_replicas());
-    let counts = LocalAgents::new(&serving.agents).failing_reports().map(|failing| stale_counts(node, &failing, now));
+    let counts = agents.failing_reports().map(|failing| stale_counts(node, &failing, now));
     let streams = refused_streams(node, streams);
     let recently = LogTime::from_millis(fleet.store().clock().wall().as_millis().saturating_sub(OLD_CRON_REPORTED_MS));
     let cron = old_cron_timers(node, &serving.agents.registry().local.old_cron_timers.modules_since(recently));

@@ -16,10 +16,9 @@ const AGENTS_AT_ONCE: usize = 128;
 /// Handles one page of all agents. If the time is not enough, the answer's cursor names the same page again.
 pub async fn handle(node: &Node, asked: HandleRestored) -> Result<RestoredLetters, ApiError> {
     let from = asked.cursor.map(decoded::<Option<KeyPosition>>).transpose()?.flatten();
-    let last_start = node.timeout() / 2;
-    let (mut found, next) = Outboxes::new(&node.agents)
-        .restored_letters(from.clone().map(KeyPosition::into_cursor), asked.restore_id, node.timeout())
-        .await?;
+    let (last_start, outboxes) = (node.timeout() / 2, Outboxes::new(&node.agents));
+    let cursor = from.clone().map(KeyPosition::into_cursor);
+    let (mut found, next) = outboxes.restored_letters(cursor, asked.restore_id, node.timeout()).await?;
     found.retain(|(id, _)| {
         let parts = [(&asked.quota, id.quota()), (&asked.module, id.module()), (&asked.key, id.key())];
         parts.iter().all(|(wanted, own)| wanted.as_ref().is_none_or(|wanted| wanted == own))
@@ -35,9 +34,7 @@ pub async fn handle(node: &Node, asked: HandleRestored) -> Result<RestoredLetter
                     break;
                 }
                 Some(change) => {
-                    Outboxes::new(&node.agents)
-                        .remove_letter(&id, letter, change == LetterChange::Send, node.timeout())
-                        .await?
+                    outboxes.remove_letter(&id, letter, change == LetterChange::Send, node.timeout()).await?
                 }
             };
         }

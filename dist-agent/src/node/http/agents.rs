@@ -73,17 +73,11 @@ pub(super) async fn run_command(
             })?;
         (command, json.len())
     };
-    UntypedAgents::new(&serving.agents)
-        .check_admission(id, options.rate_limit, Cost::Command, options.timeout())
-        .await?;
+    let agents = UntypedAgents::new(&serving.agents);
+    agents.check_admission(id, options.rate_limit, Cost::Command, options.timeout()).await?;
     let hint = LeaderHint::of_agent(&serving.kv, id, &options);
     let (timeout, bytes) = (options.timeout(), command.len());
-    let sent = UntypedAgents::new(&serving.agents).command_in_detail(
-        (caller, id),
-        (command, options.idempotency),
-        (false, false),
-        timeout,
-    );
+    let sent = agents.command_in_detail((caller, id), (command, options.idempotency), (false, false), timeout);
     let reply = reply_of(&*codec, sent.await?, (json_bytes, bytes), |error| match codec.description() {
         Some(_) => reply_without_json(error),
         // Users' agents on the trait keep their released code.

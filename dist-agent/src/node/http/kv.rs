@@ -60,10 +60,8 @@ pub(super) async fn put(
     refuse_partial_or_encoded_body(&headers)?;
     let lifetime = expiry::lifetime_millis(&headers)?;
     let bytes: Vec<u8> = options.body(body).await?.into();
-    let deadline = rafted_value::deadline_in(options.timeout());
-    UntypedAgents::new(&serving.agents)
-        .check_room_for(&keyspace, (&key, &bytes), options.idempotency.as_ref(), deadline)
-        .await?;
+    let (agents, deadline) = (UntypedAgents::new(&serving.agents), rafted_value::deadline_in(options.timeout()));
+    agents.check_room_for(&keyspace, (&key, &bytes), options.idempotency.as_ref(), deadline).await?;
     let command = match lifetime {
         Some(millis) => BlobCommand::PutFor(Box::new((bytes, millis))),
         None => BlobCommand::Put(bytes),

@@ -25,9 +25,8 @@ pub(super) async fn stored(
 ) -> Result<StatusCode, ApiError> {
     let RecordBackup { target, moment_ms, full, unsaved_agents } = from_json(&body)?;
     let backup = StoredBackup { target: checked(&target)?, moment: moment_ms.unwrap_or(u64::MAX), unsaved_agents };
-    Saver::new(&shared.serving()?.agents)
-        .change_backups(BackupStep::Stored { backup, is_full: full }, options.timeout())
-        .await?;
+    let step = BackupStep::Stored { backup, is_full: full };
+    Saver::new(&shared.serving()?.agents).change_backups(step, options.timeout()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -58,10 +57,8 @@ pub(super) async fn end_schedule(
     body: Bytes,
 ) -> Result<StatusCode, ApiError> {
     let EndBackupSchedule { target } = from_json(&body)?;
-    if Saver::new(&shared.serving()?.agents)
-        .change_backups(BackupStep::EndSchedule(checked(&target)?), options.timeout())
-        .await?
-    {
+    let step = BackupStep::EndSchedule(checked(&target)?);
+    if Saver::new(&shared.serving()?.agents).change_backups(step, options.timeout()).await? {
         return Ok(StatusCode::NO_CONTENT);
     }
     let message = format!("{:?} has no schedule: give the repository as `ctl status` shows it", Location::new(target));

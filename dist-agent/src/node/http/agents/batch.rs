@@ -21,7 +21,7 @@ use dist_agent_api::bodies::{
     CommandItem, CommandResult, Commands, ErrorBody, MAX_BATCH_COMMANDS, RawJson, Reply, Results,
 };
 use dist_agent_auth::Action;
-use dist_agent_core::agents::{Agents, Cost, UntypedAgents};
+use dist_agent_core::agents::{Cost, UntypedAgents};
 use dist_agent_core::caller::Caller;
 use dist_agent_core::error::IdempotencyKey;
 use dist_agent_core::id::{AgentId, check_name};
@@ -66,7 +66,7 @@ const NO_TURN: &str = "the request's deadline passed before the command's turn";
 /// The data that all commands of a request share.
 struct Batch<'a> {
     shared: &'a Shared,
-    agents: &'a Agents,
+    agents: UntypedAgents<'a>,
     caller: Caller,
     options: Options,
     is_ordered: bool,
@@ -99,7 +99,7 @@ pub(in crate::node::http) async fn commands(
         return Err(ApiError::new(Code::TooLarge, message));
     }
     let (is_ordered, (large_replies_bytes, is_too_late)) = (ordered.unwrap_or(true), Default::default());
-    let (shared, agents) = (&shared, &serving.agents);
+    let (shared, agents) = (&shared, UntypedAgents::new(&serving.agents));
     let batch = Batch { shared, agents, caller, options, is_ordered, large_replies_bytes, is_too_late };
     let (results, hint) = batch.run(&serving.kv, &quota, &commands).await;
     Ok(Answer::json(&Results { results })?.with_hint(hint))
@@ -129,7 +129,7 @@ impl Batch<'_> {
         let mut by_shard: BTreeMap<_, Vec<_>> = BTreeMap::new();
         let mut hints = Vec::new();
         for (id, commands) in by_agent.into_iter().chain(independent) {
-            let of_shard = by_shard.entry(UntypedAgents::new(self.agents).shard_of(&id)).or_default();
+            let of_shard = by_shard.entry(self.agents.shard_of(&id)).or_default();
             if of_shard.is_empty() {
                 hints.push(LeaderHint::of_agent(kv, &id, &self.options));
             }
@@ -194,12 +194,10 @@ impl Batch<'_> {
         let command = codec.command(json, options.integers).map_err(|error| {
             ApiError::invalid(format!("\"command\" is not a command of the module {:?}: {error}", id.module()))
         })?;
-        UntypedAgents::new(agents).check_admission(id, options.rate_limit, Cost::Command, options.timeout()).await?;
+        agents.check_admission(id, options.rate_limit, Cost::Command, options.timeout()).await?;
         let bytes = command.len();
         let how = (self.is_ordered, if_exists);
-        let details = UntypedAgents::new(agents)
-            .command_in_detail((caller.clone(), id), (command, key), how, options.timeout())
-            .await?;
+        let details = agents.command_in_detail((caller.clone(), id), (command, key), how, options.timeout()).await?;
         if details.had_no_turn {
             self.is_too_late.store(true, Ordering::Relaxed);
             return Err(not_run(NO_TURN));

@@ -51,11 +51,9 @@ pub(in crate::node::http) async fn list(
     options: Options,
 ) -> Result<Answer<Effects>, ApiError> {
     let (serving, id) = (shared.serving()?, id?);
-    let agents = &serving.agents;
-    let (outbox, failures) = tokio::join!(
-        Outboxes::new(agents).outbox(&id, options.timeout()),
-        Outboxes::new(agents).effect_failures(&id, options.timeout())
-    );
+    let outboxes = Outboxes::new(&serving.agents);
+    let (outbox, failures) =
+        tokio::join!(outboxes.outbox(&id, options.timeout()), outboxes.effect_failures(&id, options.timeout()));
     let Some(outbox) = outbox? else { return Answer::json(&Effects::default()) };
     let mut reasons = BTreeMap::from_iter(failures);
     let waiting = |PendingEffect { serial, kind, .. }: &PendingEffect| {
@@ -164,16 +162,14 @@ async fn repair(
         let message = format!("the id has {} bytes, and ids have at most {MAX_ID_BYTES}: see `ctl effects`", id.len());
         return Err(ApiError::invalid(message));
     }
-    let (agents, deadline) = (&serving.agents, rafted_value::deadline_in(options.timeout()));
+    let (outboxes, deadline) = (Outboxes::new(&serving.agents), rafted_value::deadline_in(options.timeout()));
     let command = |incarnation| Command::Repair { incarnation, repair, id: Some(id.clone()) };
-    match Outboxes::new(agents)
-        .change_outbox(&agent, command, (options.idempotency, &format!("{done} {id}")), deadline)
-        .await?
-    {
+    let request = format!("{done} {id}");
+    match outboxes.change_outbox(&agent, command, (options.idempotency, &request), deadline).await? {
         AgentReply::Buried { buried, .. } if buried.letters == 0 => {
             return Err(ApiError::new(Code::WrongState, NO_ROOM));
         }
-        AgentReply::Buried { buried, .. } => Outboxes::new(agents).count_letters(&agent, &buried),
+        AgentReply::Buried { buried, .. } => outboxes.count_letters(&agent, &buried),
         AgentReply::DeadLetters { removed: removed @ 1.., .. } => return Ok(removed),
         _ => {
             let kind = if repair == Repair::GiveUpAndKeepId { "effect that is being sent" } else { "dead letter" };
