@@ -4,7 +4,6 @@
 //!
 //! A quota's *incarnation* is a number that distinguishes it from deleted quotas with the same name.
 
-mod backups;
 mod blocking;
 mod deletions;
 mod past;
@@ -498,11 +497,19 @@ impl Quotas {
         entry_in(answer)
     }
 
-    async fn command(&self, command: QuotaGroupCommand, timeout: Duration) -> Result<QuotaGroupReply, AgentError> {
+    pub(crate) async fn command(
+        &self,
+        command: QuotaGroupCommand,
+        timeout: Duration,
+    ) -> Result<QuotaGroupReply, AgentError> {
         Ok(self.inner.group.command(command).timeout(timeout).await?)
     }
 
-    async fn query(&self, query: QuotaGroupQuery, timeout: Duration) -> Result<QuotaGroupAnswer, AgentError> {
+    pub(crate) async fn query(
+        &self,
+        query: QuotaGroupQuery,
+        timeout: Duration,
+    ) -> Result<QuotaGroupAnswer, AgentError> {
         Ok(self.inner.group.query(query).timeout(timeout).await?)
     }
 }
@@ -612,7 +619,7 @@ async fn in_time<T>(timeout: Duration, waiting: impl Future<Output = T>) -> Resu
 
 /// The error for a reply whose variant does not match the request. Such a reply can only come from a node that runs a
 /// different version of the program.
-fn unexpected(reply: &impl std::fmt::Debug) -> AgentError {
+pub(crate) fn unexpected(reply: &impl std::fmt::Debug) -> AgentError {
     let reason = format!("the quota group answered {reply:?}: do all nodes run the same version?");
     AgentError::unknown(reason)
 }
