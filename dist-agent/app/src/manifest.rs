@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 
 use dist_agent_core::agent::indexes::MAX_INDEXES;
 use dist_agent_core::id::check_name;
+use dist_agent_core::selecting::Shape;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use crate::fields::ShapeManifest;
 use crate::protocol::VERSION;
 
 /// The description of an app.
@@ -51,7 +51,7 @@ pub struct ModuleManifest {
     pub state: Value,
     /// The types in the state, for searches. The first one is the state.
     #[serde(default)]
-    pub fields: Vec<ShapeManifest>,
+    pub fields: Vec<Shape>,
     /// The schema of the messages for listeners.
     pub message: Option<Value>,
     /// Whether HTTP clients may listen. By default, they may if the module has messages.
@@ -101,7 +101,7 @@ pub struct MethodManifest {
     pub refusal: Option<Value>,
     /// The types in the arguments, if these have a secret. The first one is the object with all arguments.
     #[serde(default)]
-    pub fields: Vec<ShapeManifest>,
+    pub fields: Vec<Shape>,
 }
 
 /// The kinds of methods.
@@ -134,7 +134,7 @@ pub struct CollectionManifest {
     pub value: Value,
     /// The types in a value, for exports. The first one is the value.
     #[serde(default)]
-    pub fields: Vec<ShapeManifest>,
+    pub fields: Vec<Shape>,
 }
 
 /// The kinds of collections.
@@ -203,7 +203,7 @@ pub struct TaskManifest {
     pub name: String,
     /// The types in the arguments, if these have a secret. The first one is the object with all arguments.
     #[serde(default)]
-    pub fields: Vec<ShapeManifest>,
+    pub fields: Vec<Shape>,
 }
 
 /// The members that every version of the protocol has.

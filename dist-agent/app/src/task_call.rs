@@ -1,11 +1,12 @@
 //! A call of a task, as it is stored: the payload of a delivery to the task's sink.
 
 use dist_agent_core::Failure;
+use dist_agent_core::selecting::Shape;
 use dist_agent_core::stored::state::StoredState;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use crate::fields::{ShapeManifest, masked};
+use crate::fields::masked;
 use crate::stored::{self, INSTANCE, Invocation, JSON_FORM, REASON, REPLY, STREAM};
 
 /// A task with its arguments, and the agent's methods that get its result.
@@ -54,8 +55,8 @@ impl TaskCall {
     }
 
     /// Masks the secrets in all arguments. `task` has the types of the task's own, and `method` returns a method's.
-    pub(crate) fn mask<'a>(&mut self, task: &[ShapeManifest], method: impl Fn(&str) -> &'a [ShapeManifest]) {
-        let mask = |arguments: &mut Box<RawValue>, shapes: &[ShapeManifest], version: Option<u32>| {
+    pub(crate) fn mask<'a>(&mut self, task: &[Shape], method: impl Fn(&str) -> &'a [Shape]) {
+        let mask = |arguments: &mut Box<RawValue>, shapes: &[Shape], version: Option<u32>| {
             let json = masked(shapes, arguments.get(), version.unwrap_or(1)).into_owned();
             *arguments = RawValue::from_string(json).unwrap_or_default();
         };

@@ -34,6 +34,8 @@ mod words;
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use serde::{Deserialize, Deserializer};
+
 use crate::stored::state::StoredState;
 
 /// The maximum number of keys that one search may name.
@@ -78,13 +80,12 @@ pub struct RowView {
     pub value: View,
 }
 
-/// A type, as far as a search must know it.
-#[derive(Debug, Clone, PartialEq)]
+/// A type, as far as a search must know it. An app's manifest describes it as in `{"kind": "list", "of": 2}`.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Shape {
     /// Any JSON. Numbers are compared with numbers, and texts with texts.
     Any,
-    /// A type whose JSON is not in the order of its values.
-    Unordered,
     /// A value that is shown only as asterisks, and that no search may name.
     Secret,
     Bool,
@@ -98,16 +99,20 @@ pub enum Shape {
     /// A `timedelta` of Python. Searches treat it as [`Shape::Unordered`].
     Duration,
     /// The JSON of each variant.
-    Enum(Vec<String>),
-    Optional(usize),
-    List(usize),
+    Enum(#[serde(deserialize_with = "content")] Vec<String>),
+    Optional(#[serde(deserialize_with = "content")] usize),
+    List(#[serde(deserialize_with = "content")] usize),
     /// An object with any keys.
-    Map(usize),
-    Record(Vec<Field>),
+    Map(#[serde(deserialize_with = "content")] usize),
+    Record(#[serde(deserialize_with = "content")] Vec<Field>),
+    /// A type whose JSON is not in the order of its values, or a kind that only a newer SDK knows.
+    #[serde(other)]
+    Unordered,
 }
 
 /// A field of a record.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(from = "FieldManifest")]
 pub struct Field {
     pub name: String,
     /// The former names, oldest first.
@@ -118,6 +123,20 @@ pub struct Field {
     /// Only the module's code can read this field in a state before this version.
     pub readable_since: u32,
     pub missing: Missing,
+}
+
+/// A [`Field`] as an app's manifest describes it.
+#[derive(Deserialize)]
+struct FieldManifest {
+    name: String,
+    former: Vec<String>,
+    stored: String,
+    shape: usize,
+    /// The version of its latest `Changed`.
+    changed: u32,
+    is_required: bool,
+    /// The JSON of its default, if that is the same in each call.
+    default: Option<String>,
 }
 
 /// The meaning of a field that a state lacks.
@@ -156,6 +175,23 @@ pub struct Select {
     pub zone: Option<String>,
     /// An error in building the request, which is reported when it is sent.
     pub mistake: Option<String>,
+}
+
+impl From<FieldManifest> for Field {
+    fn from(FieldManifest { name, former, stored, shape, changed, is_required, default }: FieldManifest) -> Self {
+        let missing = default.map_or(if is_required { Missing::Invalid } else { Missing::Computed }, Missing::Constant);
+        Self { name, former, stored, shape, readable_since: changed, missing }
+    }
+}
+
+/// Reads the member that a shape in a manifest has beside its `kind`.
+fn content<'de, D: Deserializer<'de>, T: Deserialize<'de>>(shape: D) -> Result<T, D::Error> {
+    #[derive(Deserialize)]
+    struct Members<C> {
+        #[serde(alias = "variants", alias = "fields")]
+        of: C,
+    }
+    Members::<T>::deserialize(shape).map(|members| members.of)
 }
 
 impl Select {

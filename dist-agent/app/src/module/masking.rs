@@ -1,9 +1,10 @@
 //! Shows stored commands and calls of tasks without the secrets in their arguments.
 
+use dist_agent_core::selecting::Shape;
 use serde_json::value::RawValue;
 
 use super::AppModule;
-use crate::fields::{ShapeManifest, masked};
+use crate::fields::masked;
 use crate::stored::{self, Invocation};
 use crate::task_call::TaskCall;
 
@@ -28,7 +29,7 @@ impl AppModule {
         serde_json::to_string(&call).ok()
     }
 
-    fn arguments_of(&self, method: &str) -> Option<&[ShapeManifest]> {
+    fn arguments_of(&self, method: &str) -> Option<&[Shape]> {
         Some(&self.class.manifest.method(self.class.versions.current_name(method))?.fields)
     }
 }

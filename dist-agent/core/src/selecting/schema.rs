@@ -184,6 +184,20 @@ mod tests {
     }
 
     #[test]
+    fn a_manifest_describes_the_same_shapes_as_a_schema() {
+        let width = serde_json::json!({
+            "name": "width", "former": [], "stored": "width", "shape": 2, "changed": 0, "is_required": true,
+        });
+        let manifest = serde_json::json!([
+            {"kind": "list", "of": 1}, {"kind": "record", "fields": [width]}, {"kind": "integer"},
+            {"kind": "enum", "variants": ["1"]}, {"kind": "newer", "of": 0},
+        ]);
+        let shapes: Vec<Shape> = serde_json::from_value(manifest).unwrap();
+        assert_eq!(shapes[..3], shapes_of(&Vec::<Größe>::json_schema, &[]));
+        assert_eq!(shapes[3..], [Shape::Enum(vec!["1".to_owned()]), Shape::Unordered]);
+    }
+
+    #[test]
     fn a_type_has_its_fields_whatever_its_name_is() {
         for shapes in [shapes_of(&Vec::<Größe>::json_schema, &[]), shapes_of(&Vec::<Escaped>::json_schema, &[])] {
             let [Shape::List(1), Shape::Record(fields), Shape::Integer] = &shapes[..] else { panic!("{shapes:?}") };

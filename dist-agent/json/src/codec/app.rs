@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use dist_agent_api::bodies::{ExactJson, RawJson};
-use dist_agent_app::fields::{ShapeManifest, masked};
+use dist_agent_app::fields::masked;
 use dist_agent_app::manifest::ModuleManifest;
 use dist_agent_app::module::{AppModule, RustModules};
 use dist_agent_app::stored;
 use dist_agent_core::agent::methods::description::Description;
 use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_core::selecting::Shape;
 use dist_agent_core::stored::state::StoredState;
 
 use super::{Codec, CodecError, Codecs, Integers, Returned, error};
@@ -99,7 +100,7 @@ fn without_losses(json: Vec<u8>) -> Result<Vec<u8>, String> {
     Ok(json)
 }
 
-fn show_state(shapes: &[ShapeManifest], state: StoredState<'_>) -> Result<ExactJson, CodecError> {
+fn show_state(shapes: &[Shape], state: StoredState<'_>) -> Result<ExactJson, CodecError> {
     let json = masked(shapes, stored::state(state).map_err(error)?, state.version);
     // A method can turn any text of a caller into a member name.
     losses::check_reserved(json.as_bytes()).map_err(CodecError)?;
