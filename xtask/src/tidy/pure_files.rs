@@ -178,7 +178,7 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
             "shard/version.rs",
             "policy.rs",
             "keyed_value.rs",
-            "keyed_value/extension.rs",
+            "keyed_value/features.rs",
             "hash.rs",
             "error.rs",
         ],
