@@ -4,8 +4,6 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use checked_locks::{AtomicBool, Mutex};
-
 use super::Shared;
 use crate::error::NotHappened;
 use crate::sessions::command_envelope::CommandId;
