@@ -233,7 +233,8 @@ impl Formation {
             }
             founder = silent.is_empty();
             if !founder && reported_at.elapsed() >= JOIN_TIMEOUT {
-                tracing::warn!(group = %replica.spec().group, ?silent, "import waits for members; start them");
+                let group = &self.member.replica.spec().group;
+                tracing::warn!(%group, ?silent, "import waits for members; start them");
                 reported_at = Instant::now();
             }
             tokio::time::sleep(pauses.step()).await;

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use checked_locks::AtomicU64;
+
 use super::Shared;
 use crate::clock::Clock;
-use crate::sync::AtomicU64;
 
 thread_local! {
     /// The thread's CPU time at which its current measurement has ended early.
