@@ -2,7 +2,7 @@
 
 use rafted_value::versioned_types::{Detail, Record, describe};
 
-use super::version::{declared, oldest_declared, reads_schema};
+use super::version::{oldest_declared, reads_schema};
 use crate::keyed_value::KeyedValue;
 
 /// Describes the values and the remembered replies in all versions up to `schema`. A backup has no commands.
