@@ -174,12 +174,8 @@ export class Client {
     query: unknown = null,
     options: CallOptions = {},
   ): AsyncGenerator<AgentAnswer<Answer>, void, undefined> {
-    let cursor: string | undefined;
-    do {
-      const page = await this.run(requests.answerPage<Answer>(quota, module, query, cursor), options);
-      yield* page.agents;
-      cursor = page.next;
-    } while (cursor !== undefined);
+    const fetchPage = (cursor?: string) => this.run(requests.answerPage<Answer>(quota, module, query, cursor), options);
+    for await (const page of pages(fetchPage)) yield* page.agents;
   }
 
   /**
@@ -223,12 +219,8 @@ export class Client {
    */
   async count(quota: string, module: string, index: string, options: CountOptions = {}): Promise<number> {
     let total = 0;
-    let cursor: string | undefined;
-    do {
-      const page = await this.run(countPage([quota, module, index], options, cursor), options);
-      total += page.count;
-      cursor = page.next;
-    } while (cursor !== undefined);
+    const fetchPage = (cursor?: string) => this.run(countPage([quota, module, index], options, cursor), options);
+    for await (const page of pages(fetchPage)) total += page.count;
     return total;
   }
 
@@ -245,12 +237,8 @@ export class Client {
     quota: string,
     options: CallOptions & { readonly module?: string | undefined } = {},
   ): AsyncGenerator<AgentWithDeadLetters, void, undefined> {
-    let cursor: string | undefined;
-    do {
-      const page = await this.run(requests.deadLetterPage(quota, options.module, cursor), options);
-      yield* page.agents;
-      cursor = page.next;
-    } while (cursor !== undefined);
+    const fetchPage = (cursor?: string) => this.run(requests.deadLetterPage(quota, options.module, cursor), options);
+    for await (const page of pages(fetchPage)) yield* page.agents;
   }
 
   /** @internal */
@@ -580,12 +568,7 @@ export class Agent<Command, Reply, Query, Answer, Message = unknown> {
   async *history<State = unknown>(
     options: CallOptions = {},
   ): AsyncGenerator<Change<Command, Reply, State>, void, undefined> {
-    let cursor: string | undefined;
-    do {
-      const page = await this.historyPage<State>({ ...options, cursor });
-      yield* page.changes;
-      cursor = page.next;
-    } while (cursor !== undefined);
+    for await (const page of pages((cursor) => this.historyPage<State>({ ...options, cursor }))) yield* page.changes;
   }
 
   /** Returns one page of `history`. To get older changes, pass the page's `next` as `cursor`. */
@@ -638,12 +621,8 @@ export class Keyspace {
    * `timeout` applies to each page.
    */
   async *keys(prefix = "", options: CallOptions = {}): AsyncGenerator<string, void, undefined> {
-    let cursor: string | undefined;
-    do {
-      const page = await this.#client.run(requests.page(this.#path, prefix, cursor), options);
-      yield* page.keys;
-      cursor = page.next;
-    } while (cursor !== undefined);
+    const fetchPage = (cursor?: string) => this.#client.run(requests.page(this.#path, prefix, cursor), options);
+    for await (const page of pages(fetchPage)) yield* page.keys;
   }
 
   /**
@@ -661,4 +640,16 @@ export class Keyspace {
 function shuffled<T>(given: readonly T[]): T[] {
   const order = given.map((one) => ({ one, place: Math.random() }));
   return order.toSorted((left, right) => left.place - right.place).map(({ one }) => one);
+}
+
+/** Fetches the first page, and then follows the cursor of each page to the next one. */
+async function* pages<Page extends { readonly next?: string | undefined }>(
+  fetchPage: (cursor?: string) => Promise<Page>,
+): AsyncGenerator<Page, void, undefined> {
+  let cursor: string | undefined;
+  do {
+    const page = await fetchPage(cursor);
+    yield page;
+    cursor = page.next;
+  } while (cursor !== undefined);
 }
