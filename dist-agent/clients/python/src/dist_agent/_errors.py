@@ -154,6 +154,24 @@ class HoldEnded(DistAgentError):
         self.hold = hold
 
 
+class Refusal(Exception):
+    """Refuses the call, and discards all changes of the method. An HTTP client gets 409 `refused`, with `value`."""
+
+    def __init__(self, value: object) -> None:
+        """`value` is any JSON value, enum or pydantic model. If an agent or task is the caller, use plain JSON."""
+        super().__init__(value)
+        self.value: Any = value
+
+
+class MethodRefusal(Refusal, Refused):
+    """A method's `Refusal` in a client. Handlers for the client's errors catch it, too."""
+
+    def __init__(self, error: Refused) -> None:
+        Refused.__init__(self, Problem(Kind.REFUSED, error.code, error.message, error.status))
+        self.value = self.refusal = error.refusal
+        self.is_refusal_lost, self.is_remembered = error.is_refusal_lost, error.is_remembered
+
+
 def error_of(problem: Problem, retry: Callable[[float | None], Any]) -> DistAgentError:
     """Converts a `Problem` into the public error of the matching class."""
     match problem.kind, problem.status:

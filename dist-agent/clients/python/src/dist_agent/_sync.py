@@ -7,16 +7,17 @@ import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from types import EllipsisType, TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, Unpack
+from typing import Any, Concatenate, Literal, ParamSpec, Self, TypeVar, Unpack
 
 from . import _requests as requests
 from ._batch import Batch, Command, request_of
 from ._budget import Budget
-from ._classes import call_of, fix_of, name_of, search_of
+from ._classes import call_of, name_of, search_of
 from ._cluster import BROKEN, answer_of, is_stream, lost
 from ._core import Answer, Lost, Problem, Send, Step
-from ._errors import NotHappened, ReplyLost
+from ._errors import NotHappened, Refusal, ReplyLost
 from ._find import ALL, MAX_PAGE_ROWS, CountOptions, F, FindOptions, Found, FoundPage, Group, Module, Search
+from ._fix import Fix
 from ._history import Change, HistoryPage, history_page
 from ._key_changes import KeyChange, KeyChanges, watch_keys
 from ._listener import Listener, Stop
@@ -35,9 +36,6 @@ from ._requests import (
     Value,
 )
 from ._sender import Sender
-
-if TYPE_CHECKING:
-    from .app import Refusal
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -121,7 +119,7 @@ class Client(Sender):
         again, so the method must do that. After an interruption or an error, repeat the call with the same idempotency
         `key` within `keep` seconds (by default a day). The method then runs only where it has not succeeded yet.
         """
-        fix = fix_of(quota, method, arguments or {}, key, keep)
+        fix = Fix(quota, call_of(method, (), arguments or {}), key, keep)
         fix.begin([row.key for row in self._rows(fix.search(index, search), None, None, timeout)])
         while commands := fix.next_round():
             fix.after(self._run_batch(quota, commands, timeout))

@@ -21,8 +21,8 @@ from typed_desk import Address, Line, Status, Ticket, Visit
 from dist_agent import AsyncClient, Client, Command, Found, NotFound, NotHappened, Refused, ReplyLost, UnknownOutcome
 from dist_agent._classes import call_of
 from dist_agent._core import Kind, Problem
+from dist_agent._errors import MethodRefusal
 from dist_agent.app import Agent, Refusal, TestAgents, Was
-from dist_agent.app._typed import MethodRefusal
 
 MONDAY = datetime(2026, 1, 5, tzinfo=UTC)
 
@@ -135,6 +135,7 @@ def test_a_fix_does_not_revive_an_agent_that_ends_after_the_search(
     client.agent("default", Visit, "here").call(Visit.add)
     monkeypatch.setattr(client, "_rows", lambda *_: [Found("here", None, None), Found("gone", None, None)])
     assert client.call_all("default", Visit.add, key="again") == {"here": 2}
+    monkeypatch.delattr(client, "_rows")
     assert client.count("default", Visit) == 1
 
 
@@ -256,4 +257,19 @@ def test_mistakes_fail_before_anything_is_sent() -> None:
 def test_the_plain_client_does_not_import_pydantic() -> None:
     code = "import sys, dist_agent as d; d.Found[int, str]; d.Client('http://a').agent('q', 'm', 'k'); "
     code += "assert 'pydantic' not in sys.modules"
+    subprocess.run([sys.executable, "-c", code], env=ENVIRONMENT, check=True)
+
+
+def test_a_model_for_fields_needs_no_sdk() -> None:
+    code = """
+import dataclasses, datetime, sys
+from dist_agent._classes import search_of
+from dist_agent._core import Answer
+
+Row = dataclasses.make_dataclass("Row", [("day", datetime.date)])
+request = search_of("q", "m", "-", {}, Row).page(None, None)
+page = request.read(Answer(200, b'{"agents":[{"key":"k","value":null,"fields":{"day":"2030-01-02"}}]}'))
+assert (request.body, page.agents[0].fields) == (b'{"fields":["day"]}', Row(datetime.date(2030, 1, 2)))
+assert "dist_agent.app" not in sys.modules
+"""
     subprocess.run([sys.executable, "-c", code], env=ENVIRONMENT, check=True)

@@ -26,6 +26,7 @@ else:
 
 from typing import TYPE_CHECKING
 
+from .._errors import Refusal
 from ._agent import Agent
 from ._collections import List, Map
 from ._context import Context, Sent, Timer
@@ -33,7 +34,7 @@ from ._marks import Changed, Removed, Since, Was
 from ._methods import constructor, index, internal, query
 from ._runner import serve
 from ._tasks import Task
-from ._values import AgentId, Caller, Failure, Refusal
+from ._values import AgentId, Caller, Failure
 from ._zoned import ZonedDatetime
 
 if TYPE_CHECKING:

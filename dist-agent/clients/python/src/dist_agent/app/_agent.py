@@ -6,6 +6,8 @@ import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Self
 
+from .._classes import Types
+from . import _typed
 from ._context import Context
 from ._definition import attributes_of
 
@@ -92,7 +94,8 @@ class Agent:
 
 
 def _declare(cls: Any, name: str | None, options: dict[str, object]) -> None:
-    cls._agent_name = name
+    types: Types = _typed
+    cls._agent_name, cls._agent_types = name, types
     for base in cls.__mro__[1:]:
         options = vars(base).get("_agent_options", {}) | options
     cls._agent_options = options

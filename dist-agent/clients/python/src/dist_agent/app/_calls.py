@@ -9,6 +9,8 @@ from typing import Any
 
 from pydantic_core import from_json, to_json
 
+from .._errors import Refusal
+from .._models import explain
 from ._agent import Agent
 from ._context import Context
 from ._definition import Definition, definition_of, describing
@@ -18,7 +20,7 @@ from ._methods import Index, Method
 from ._outputs import refusal_json
 from ._stored import Writing
 from ._transaction import Aborted, Exchange, Transaction, checked
-from ._values import DefinitionError, Refusal, explain, summary_of, traceback_of
+from ._values import DefinitionError, summary_of, traceback_of
 
 PROTOCOL = 1
 

@@ -11,6 +11,7 @@ from typing import Any
 from pydantic import TypeAdapter, ValidationError
 from pydantic_core import from_json, to_json
 
+from .._models import explain
 from ._comparison import DECLARE_TYPE, KEEP_ZONE, Comparer, Difference, not_finite
 from ._core_schemas import UPGRADE, checker_of, skips_serializers
 from ._hints import MODULE_SCOPE, Scope
@@ -20,7 +21,7 @@ from ._shape_builder import ShapeBuilder
 from ._shapes import DECLARED, Reading, Record, Shape
 from ._stored import new_losses
 from ._unfit import UNFIT
-from ._values import any_json, explain, standard_json
+from ._values import any_json, standard_json
 
 _UNTYPED = (Any, dict, list, dict[str, Any], list[Any], list[dict], list[dict[str, Any]])  # type: ignore[type-arg]
 _WRITTEN_AS_TEXT = {"bytes", "date", "datetime", "Decimal", "time", "timedelta", "UUID", "ZonedDatetime"}

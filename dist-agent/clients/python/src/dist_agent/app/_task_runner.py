@@ -14,14 +14,15 @@ from typing import Any
 from pydantic_core import from_json, to_json
 
 from .._core import Answer, Kind, Lost, Problem
-from .._errors import DistAgentError, NotHappened, Refused, ReplyLost
+from .._errors import DistAgentError, NotHappened, Refusal, Refused, ReplyLost
+from .._models import explain
 from ._losses import IS_STRICT, strictness
 from ._methods import Method
 from ._outputs import refusal_json
 from ._stored import Writing
 from ._task_cluster import TaskClient
 from ._tasks import Task
-from ._values import AgentId, Refusal, explain, summary_of, traceback_of
+from ._values import AgentId, summary_of, traceback_of
 
 MAX_LINE_BYTES = 32 << 20
 MAX_BODY_BYTES = 4 << 20

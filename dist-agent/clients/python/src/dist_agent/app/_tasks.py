@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, ParamSpec, TypeVar
 
 from pydantic_core import to_json
 
-from .._errors import DistAgentError
+from .._errors import DistAgentError, Refusal
 from ._definition import definition_of
 from ._task_keys import TaskKeys, is_earlier_failure, leaves_key_unused
 from ._typed import sort_sets
-from ._values import AgentId, Refusal
+from ._values import AgentId
 
 if TYPE_CHECKING:
     from .._async import AsyncClient

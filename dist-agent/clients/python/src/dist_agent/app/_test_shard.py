@@ -12,11 +12,11 @@ from contextlib import ExitStack
 from typing import IO, Any, cast
 
 from .._core import Kind, Problem
-from .._errors import NotFound, Refused
+from .._errors import NotFound, Refusal, Refused
 from ..testing import _find_program
 from ._calls import App
 from ._runner import _pipes, _write
-from ._values import Refusal, any_json
+from ._values import any_json
 
 _RESPONSE_MARK = b"\x1e"
 _READ_BYTES = 64 << 10

@@ -11,7 +11,7 @@ from uuid import uuid4
 from .._async import AsyncClient
 from .._core import Kind, Problem
 from .._encoding import to_json
-from .._errors import ReplyLost
+from .._errors import Refusal, ReplyLost
 from .._find import searched
 from .._sync import Client
 from ._agent import Agent
@@ -24,7 +24,7 @@ from ._stored import Writing
 from ._tasks import Task
 from ._test_cluster import _MAX_KEPT_REPLY_BYTES, LocalAsyncClient, LocalClient, LocalTaskClient, Node
 from ._test_shard import Shard
-from ._values import EPOCH, MILLISECOND, AgentId, Caller, Refusal, any_json
+from ._values import EPOCH, MILLISECOND, AgentId, Caller, any_json
 
 A = TypeVar("A", bound=Agent)
 R = TypeVar("R")

@@ -1,4 +1,4 @@
-"""The plain values that methods receive and raise, and the texts that describe exceptions."""
+"""The plain values that methods receive, and the texts that describe exceptions."""
 
 import os
 import sysconfig
@@ -7,29 +7,18 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, Self
 
-from pydantic import ValidationError
 from pydantic_core import PydanticSerializationUnexpectedValue, core_schema, from_json, to_json
 
+from .._models import MAX_MESSAGE_CHARS, encodable, explain
 from ._losses import IS_STRICT
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MILLISECOND = timedelta(milliseconds=1)
 
-MAX_MESSAGE_CHARS = 2_000
 MAX_TRACEBACK_CHARS = 20_000
-MAX_LISTED_ERRORS = 10
 
 _SDK = os.path.dirname(__file__) + os.sep
 _LIBRARIES = ("<", *(sysconfig.get_path(name) + os.sep for name in ("stdlib", "purelib", "platlib")))
-
-
-class Refusal(Exception):
-    """Refuses the call, and discards all changes of the method. An HTTP client gets 409 `refused`, with `value`."""
-
-    def __init__(self, value: object) -> None:
-        """`value` is any JSON value, enum or pydantic model. If an agent or task is the caller, use plain JSON."""
-        super().__init__(value)
-        self.value: Any = value
 
 
 class DefinitionError(TypeError):
@@ -148,19 +137,6 @@ def in_utc(time: datetime) -> datetime:
     return time.astimezone(UTC)
 
 
-def explain(error: BaseException) -> str:
-    """Returns the message of an exception. For pydantic's errors, it omits the values, which may be private."""
-    if isinstance(error, ValidationError):
-        errors = [(".".join(map(str, each["loc"])), each["msg"]) for each in error.errors()[:MAX_LISTED_ERRORS]]
-        text = "; ".join(f"{place}: {message}" if place else message for place, message in errors)
-    else:
-        try:
-            text = str(error)
-        except Exception:
-            text = "(its `__str__` has failed)"
-    return _encodable(text[:MAX_MESSAGE_CHARS])
-
-
 def summary_of(error: BaseException) -> str:
     """Returns the type and message of an exception, and the last line of the user's code that it has passed."""
     places = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(error.__traceback__)]
@@ -178,8 +154,4 @@ def traceback_of(error: BaseException) -> str:
     while part is not None:
         part.stack[:] = [frame for frame in part.stack if not frame.filename.startswith(_SDK)]
         part = part.__cause__ or part.__context__
-    return _encodable("".join(piece[:MAX_MESSAGE_CHARS] for piece in whole.format())[-MAX_TRACEBACK_CHARS:])
-
-
-def _encodable(text: str) -> str:
-    return text.encode(errors="backslashreplace").decode()
+    return encodable("".join(piece[:MAX_MESSAGE_CHARS] for piece in whole.format())[-MAX_TRACEBACK_CHARS:])
