@@ -1,46 +1,18 @@
-"""The async client. It mirrors `_sync`, with coroutines in place of blocking methods."""
+"""The async client. It takes most of its methods from the blocking client: see `_twins`."""
 
 from __future__ import annotations
 
-import math
-import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import aclosing, closing
-from types import EllipsisType, TracebackType
-from typing import Any, Concatenate, Literal, ParamSpec, Self, TypeVar, Unpack
-
-import anyio
+from types import TracebackType
+from typing import Self
 
 from . import _requests as requests
 from ._async_budget import AsyncBudget
-from ._batch import Batch, Command, request_of
-from ._classes import call_of, name_of, search_of
-from ._cluster import BROKEN, answer_of, is_stream, lost
-from ._core import Answer, Lost, Problem, Send, Step
-from ._errors import NotHappened, Refusal, ReplyLost
-from ._find import ALL, MAX_PAGE_ROWS, CountOptions, F, FindOptions, Found, FoundPage, Group, Module, Search
-from ._fix import Fix
-from ._history import Change, HistoryPage, history_page
-from ._key_changes import KeyChange, KeyChanges, watch_keys
+from ._classes import name_of
 from ._listener import AsyncListener
-from ._network import AttemptTimeouts
-from ._requests import (
-    AgentAnswer,
-    AgentWithDeadLetters,
-    Changes,
-    DeadLetter,
-    Events,
-    InvalidEvent,
-    Messages,
-    Request,
-    Seen,
-    SentLetters,
-    Value,
-)
+from ._requests import Messages
 from ._sender import AsyncSender
-
-T = TypeVar("T")
-P = ParamSpec("P")
+from ._sync import Agent, Client, Keyspace, _Calls
+from ._twins import awaited, iterated
 
 
 class AsyncClient(AsyncSender):
@@ -49,6 +21,17 @@ class AsyncClient(AsyncSender):
     Each event loop has its own connections, which are closed when the loop shuts down. To close them earlier, call
     `aclose` or use `async with` in that loop. If you cancel a command, the command may still run.
     """
+
+    put_quota = awaited(Client.put_quota)
+    put_keyspace = awaited(Client.put_keyspace)
+    commands = awaited(Client.commands)
+    call_all = awaited(Client.call_all)
+    query_all = iterated(Client.query_all)
+    find = iterated(Client.find)
+    find_page = awaited(Client.find_page)
+    count = awaited(Client.count)
+    groups = awaited(Client.groups)
+    agents_with_dead_letters = iterated(Client.agents_with_dead_letters)
 
     def agent(self, quota: str, module: str | type, key: str) -> AsyncAgent:
         """Returns a handle to the agent with this quota (tenant), module (agent type) and key. Sends no request, and
@@ -64,189 +47,6 @@ class AsyncClient(AsyncSender):
         """Returns a handle to a keyspace. Sends no request. Create the keyspace with `put_keyspace` first."""
         return AsyncKeyspace(self, requests.keyspace_path(keyspace))
 
-    async def put_quota(
-        self,
-        quota: str,
-        *,
-        limit: int | None,
-        rate_limit: str | EllipsisType | None = ...,
-        max_bytes: int | EllipsisType | None = ...,
-        timeout: float | None = None,
-    ) -> None:
-        """Creates a quota (tenant). If the quota exists, changes the given limits. Needs the role `admin`.
-
-        - `limit` is the maximum number of agents, or `None` for any number.
-        - `rate_limit` is the rate limit of each agent, as `"MS_PER_TOKEN,MAX_TOKENS"`, such as `"100,30"`.
-        - `max_bytes` is the maximum size of all agents together.
-
-        `None` removes a limit. By default, `rate_limit` and `max_bytes` stay unchanged.
-        """
-        await self._run(requests.put_quota(quota, limit, rate_limit, max_bytes), timeout)
-
-    async def put_keyspace(
-        self, keyspace: str, policy: Mapping[str, float] | None = None, *, timeout: float | None = None
-    ) -> None:
-        """Creates a keyspace. If it exists, changes the given fields of its policy. Needs the role `admin`.
-
-        `policy` has the fields of the HTTP interface, such as `{"min_shards": 4}`. By default, the number of a new
-        keyspace's shards adapts to the load.
-        """
-        await self._run(requests.put_keyspace(keyspace, policy), timeout)
-
-    async def commands(
-        self, quota: str, commands: Iterable[Command | tuple[str, str, Any]], *, timeout: float | None = None
-    ) -> list[Any]:
-        """Sends many commands in few requests. Returns one result for each command, in the given order: the reply, or
-        the `DistAgentError` that `command` would have raised. Give each command as a `Command`, or as a tuple
-        `(module, key, command)`.
-
-        Each command runs once, and the commands for one agent run in the given order. If a command fails with
-        `NotHappened` or `UnknownOutcome`, the client may leave later commands unsent. Their error is `NotHappened`. A
-        request has up to 1,000 commands, and `timeout` applies to each request with its retries.
-        """
-        return await self._run_batch(quota, [request_of(quota, command) for command in commands], timeout)
-
-    async def call_all(
-        self,
-        quota: str,
-        method: Callable[..., T],
-        *,
-        key: str,
-        arguments: Mapping[str, object] | None = None,
-        index: str | Callable[..., Any] = ALL,
-        keep: float | None = None,
-        timeout: float | None = None,
-        **search: Unpack[CountOptions],
-    ) -> dict[str, T | Refusal | ReplyLost]:
-        """Runs a command of a Python class once for each agent of a search. Returns the outcomes by key.
-
-        The commands yield to those of users, and skip agents that have ended meanwhile. The conditions are not tested
-        again, so the method must do that. After an interruption or an error, repeat the call with the same idempotency
-        `key` within `keep` seconds (by default a day). The method then runs only where it has not succeeded yet.
-        """
-        fix = Fix(quota, call_of(method, (), arguments or {}), key, keep)
-        fix.begin([row.key async for row in self._rows(fix.search(index, search), None, None, timeout)])
-        while commands := fix.next_round():
-            fix.after(await self._run_batch(quota, commands, timeout))
-        return fix.results()
-
-    async def query_all(
-        self, quota: str, module: str, query: Any = None, *, timeout: float | None = None
-    ) -> AsyncIterator[AgentAnswer]:
-        """Sends a query to every agent of one module in a quota, and yields their answers, in no useful order.
-
-        The answers are fetched in pages, and `timeout` applies to each page. Each page is read at a different moment.
-        An agent that exists during the whole loop appears exactly once. If an agent's query fails, its row has `error`.
-        """
-        cursor = None
-        while True:
-            page, cursor = await self._run(requests.answer_page(quota, module, query, cursor), timeout)
-            for row in page:
-                yield row
-            if cursor is None:
-                return
-
-    async def find(
-        self,
-        quota: str,
-        module: Module,
-        index: str = ALL,
-        *,
-        fields: Sequence[str] | type[F] | None = None,
-        limit: int | None = None,
-        cursor: str | None = None,
-        timeout: float | None = None,
-        **search: Unpack[FindOptions],
-    ) -> AsyncIterator[Found[Any, Any, F]]:
-        """Yields the entries of an index, sorted by value and then by key. Stops after `limit` rows.
-
-        - `module` may be a Python class, or its `@index` method. Values and fields then arrive with their own types.
-        - `prefix` has the first members of the value, such as `["ann"]`. A value that is no tuple has one member.
-        - `from_` (>=), `after` (>), `before` (<) and `to` (<=) bound the next member. Omit unused bounds,
-          because `None` is a value: the lowest one of an `Option`.
-        - Without an index, the search covers all agents in no particular order, or the existing ones among `keys`.
-        - `where` has conditions on fields, such as `[("status", "==", "open"), ("tags", "contains", "vip")]`.
-        - `zone`, such as `"Europe/Berlin"`, applies to each date or time without its own zone, stored or given.
-        - `fields` has the names of those that each row gets, or is a model with these fields.
-        - `order` sorts by fields, as in `"-priority,created"`.
-        - With `reverse`, the highest value comes first.
-        - With `query`, each row has the agent's `answer`, or an `error`. It may be a method without arguments.
-        - With `cursor`, the search continues after a page of `find_page`.
-
-        The rows are fetched in pages, and `timeout` applies to each page. A page reflects every command that was
-        acknowledged before its request. An entry that changes during the loop may be missed or repeated.
-
-        While the index is being built, the call waits, and then raises `NotHappened` with the code `index_building`.
-        With `allow_incomplete`, it does not wait, and may miss agents.
-        """
-        async for row in self._rows(search_of(quota, module, index, search, fields), limit, cursor, timeout):
-            yield row
-
-    async def find_page(
-        self,
-        quota: str,
-        module: Module,
-        index: str = ALL,
-        *,
-        fields: Sequence[str] | type[F] | None = None,
-        limit: int | None = None,
-        cursor: str | None = None,
-        timeout: float | None = None,
-        **search: Unpack[FindOptions],
-    ) -> FoundPage[Any, Any, F]:
-        """Returns one page of `find`, with at most `limit` rows (1 to 1,000). To get more rows, repeat the call with
-        the page's `next` as `cursor`."""
-        return await self._run(search_of(quota, module, index, search, fields).page(cursor, limit), timeout)
-
-    async def count(
-        self,
-        quota: str,
-        module: Module,
-        index: str = ALL,
-        *,
-        timeout: float | None = None,
-        **search: Unpack[CountOptions],
-    ) -> int:
-        """Returns the number of rows that `find` would yield. Only `where` reads agents. A large count is the sum of
-        pages that are read at different moments, and `timeout` applies to each page."""
-        prepared, total, cursor = search_of(quota, module, index, search), 0, None
-        while True:
-            part, cursor = await self._run(prepared.count(cursor), timeout)
-            total += part
-            if cursor is None:
-                return total
-
-    async def groups(
-        self,
-        quota: str,
-        module: Module,
-        index: str = ALL,
-        *,
-        by: Sequence[str] = (),
-        of: Sequence[str] = (),
-        timeout: float | None = None,
-        **search: Unpack[CountOptions],
-    ) -> list[Group]:
-        """Counts the agents of a search by the values of the fields in `by`, and computes the totals of those in `of`.
-
-        A time can be grouped by a period: `"closed:hour"`, `day`, `week`, `month` or `year`. Periods begin in `zone`,
-        such as `"Europe/Berlin"`, or in UTC. Without `by`, there is one group.
-        """
-        return await self._run(search_of(quota, module, index, search).groups(by, of), timeout)
-
-    async def agents_with_dead_letters(
-        self, quota: str, module: str | None = None, *, timeout: float | None = None
-    ) -> AsyncIterator[AgentWithDeadLetters]:
-        """Yields each agent in a quota that has dead letters. With `module`, yields only the agents of this module.
-        The nodes examine all agents, in pages of up to 1,000, and `timeout` applies to each page."""
-        cursor = None
-        while True:
-            page, cursor = await self._run(requests.dead_letter_page(quota, module, cursor), timeout)
-            for agent in page:
-                yield agent
-            if cursor is None:
-                return
-
     async def aclose(self) -> None:
         """Closes the connections of the current event loop. Calls in flight in this loop fail with an error that shows
         whether their request may have taken effect. If the holds of cancelled calls are still being released, waits
@@ -261,70 +61,11 @@ class AsyncClient(AsyncSender):
     ) -> None:
         await self.aclose()
 
-    async def _run_batch(self, quota: str, commands: list[Request[Any]], timeout: float | None) -> list[Any]:
-        connections = await self._open()
-        with closing(Batch(self, quota, commands, timeout, self._run_again)) as batch:
-            while (request := batch.next_request()) is not None:
-                sending, send = request
-                await anyio.sleep(send.pause)
-                batch.after(await connections.attempt(sending, send, time.monotonic() + send.timeout))
-            return batch.results
-
-    async def _rows(
-        self, search: Search, limit: int | None, cursor: str | None, timeout: float | None
-    ) -> AsyncIterator[Found]:
-        while limit != 0:
-            size = None if limit is None else min(limit, MAX_PAGE_ROWS)
-            page = await self._run(search.page(cursor, size), timeout)
-            for row in page.agents:
-                yield row
-            if (cursor := page.next) is None:
-                return
-            if limit is not None:
-                limit -= len(page.agents)
-
-    async def _stream(
-        self, request: Request[None], events: Events[T], timeout: float | None, end: float = math.inf
-    ) -> AsyncGenerator[T]:
-        sending = self._prepare(request, timeout)
-        call = self._call(sending, timeout)
-        step: Step = call.begin(time.monotonic())
-        while isinstance(step, Send):
-            await anyio.sleep(step.pause)
-            sending.request = events.resume(request)
-            connections, timeouts, response = await self._open(), AttemptTimeouts(step.timeout), None
-            transport = connections.for_stream()
-            got: Answer | Lost | Problem = Lost("the stream ended", was_sent=True)
-            try:
-                response = await transport.handle_async_request(self._stream_request(sending, step, timeouts))
-                if is_stream(response):
-                    timeouts.wait_for_events(end)
-                    events.connect()
-                    async for chunk in response.aiter_raw():
-                        found = events.read(chunk)
-                        if events.has_begun:
-                            call.stream_started(end)
-                        for item in found:
-                            yield item
-                else:
-                    await response.aread()
-                    got = answer_of(response)
-            except BROKEN as error:
-                got = lost(error)
-            except InvalidEvent as error:
-                got = self._not_from_node(sending, call, 200, str(error))
-            finally:
-                if response is None or response.is_server_error:
-                    self._first.after(step.node, may_be_old=False, got=None, now=time.monotonic())
-                if response is not None:
-                    await response.aclose()
-                await transport.aclose()
-            step = got if isinstance(got, Problem) else call.after(time.monotonic(), got)
-        self._settle(sending, call, step, lambda timeout: self._stream(request, events, timeout))
-
 
 class _AsyncCalls:
     """Calls the methods of one agent's Python class."""
+
+    call = awaited(_Calls.call)
 
     def __init__(
         self,
@@ -337,19 +78,21 @@ class _AsyncCalls:
     ) -> None:
         self._client, self._path, self._options, self._timeout = client, path, (key, keep, max_age), timeout
 
-    async def call(self, method: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Calls a command or query of the agent's Python class, as in `call(Ticket.assign, "ann")`.
-
-        The arguments are checked before they are sent, and the result has its declared type. Raises the method's
-        `Refusal`, which is also a `Refused`. For an idempotency key or a timeout, see `with_options`.
-        """
-        request = call_of(method, args, kwargs).request_for(self._path, *self._options)
-        result: T = await self._client._run(request, self._timeout)
-        return result
-
 
 class AsyncAgent(_AsyncCalls):
     """A handle to one agent. Commands and queries are sent as JSON, in the format that the agent's module defines."""
+
+    command = awaited(Agent.command)
+    query = awaited(Agent.query)
+    watch = iterated(Agent.watch)
+    until = awaited(Agent.until)
+    dead_letters = awaited(Agent.dead_letters)
+    send_dead_letters = awaited(Agent.send_dead_letters)
+    drop_dead_letters = awaited(Agent.drop_dead_letters)
+    end = awaited(Agent.end)
+    erase = awaited(Agent.erase)
+    history = iterated(Agent.history)
+    history_page = awaited(Agent.history_page)
 
     def with_options(
         self,
@@ -361,58 +104,6 @@ class AsyncAgent(_AsyncCalls):
     ) -> _AsyncCalls:
         """Returns a handle whose `call` has these options. They work as in `command` and `query`."""
         return _AsyncCalls(self._client, self._path, key, keep, max_age, timeout)
-
-    async def command(
-        self, command: Any, *, key: str | None = None, keep: float | None = None, timeout: float | None = None
-    ) -> Any:
-        """Sends a command to the agent, and returns the agent's reply.
-
-        Commands and queries may contain pydantic models, dataclasses, enums, sets, dates, times, UUIDs and Decimals.
-        A model is sent with its aliases, and without its excluded fields. The reply is parsed JSON.
-
-        If a node or a connection fails, the client retries, and the command still runs only once. To detect duplicates
-        across processes, too, pass your own idempotency key as `key`, such as `"order-4711"`. The command then runs
-        only once even if another process sends it with the same key within `keep` seconds. `keep` ranges from 1 minute
-        to 90 days, and defaults to 24 hours. The key also remembers a refusal or a failure: use a new one to try again.
-        """
-        return await self._client._run(requests.command(self._path, command, key, keep), timeout)
-
-    async def query(self, query: Any = None, *, max_age: float | None = None, timeout: float | None = None) -> Any:
-        """Returns the agent's current answer to a query. Raises `NotFound` if the agent does not exist.
-
-        With `max_age`, the answer may be up to this many seconds old (at most 24 hours). Any replica can then answer.
-        """
-        return await self._client._run(requests.query(self._path, query, max_age), timeout)
-
-    def watch(self, query: Any = None, *, timeout: float | None = None) -> AsyncIterator[Seen]:
-        """Yields the agent's current answer to the query, and then the new answer after each change.
-
-        If several changes happen in quick succession, you may get only the last answer. If a node fails, the watch
-        reconnects to another node, and continues until you leave the loop. `timeout` applies only to starting the
-        watch. If the agent's method refuses the query, the watch ends with `Refused`.
-        """
-        return self._client._stream(requests.watch(self._path, query), Changes(), timeout)
-
-    async def until(self, query: Any, condition: Callable[[Any], object], *, timeout: float | None = None) -> Any:
-        """Watches the query until its answer meets the condition, and returns that answer.
-
-        `timeout` applies to the whole wait, which then raises `TimeoutError`. A watch may skip rapid changes, so choose
-        a condition that stays true. The wait continues while the agent does not exist, and if a node fails. Otherwise,
-        it fails like `watch`.
-        """
-        seconds, was_read = self._client._seconds(timeout), False
-        request, end = requests.watch(self._path, query), time.monotonic() + seconds
-        async with aclosing(self._client._stream(request, Changes(), seconds, end)) as changes:
-            while True:
-                try:
-                    seen = await anext(changes)
-                except NotHappened as error:
-                    if not was_read:
-                        raise
-                    raise TimeoutError(f"no answer has met the condition within {seconds} s") from error
-                was_read = True
-                if seen.active and condition(seen.answer):
-                    return seen.answer
 
     async def listen(self, after: str | None = None, *, timeout: float | None = None) -> AsyncListener:
         """Begins to listen to the agent's messages, and returns an iterator over them. The agent need not exist yet.
@@ -438,120 +129,15 @@ class AsyncAgent(_AsyncCalls):
         listener = AsyncListener(lambda position: self._client._stream(request, Messages(position), timeout))
         return await listener._begin(after)
 
-    async def dead_letters(self, *, timeout: float | None = None) -> list[DeadLetter]:
-        """Returns the agent's dead letters, oldest first. A dead letter is an effect that has failed permanently."""
-        return await self._client._run(requests.dead_letters(self._path), timeout)
-
-    async def send_dead_letters(
-        self, *, key: str | None = None, keep: float | None = None, timeout: float | None = None
-    ) -> SentLetters:
-        """Turns the agent's dead letters into waiting effects again. Does not wait for their delivery. `key` and `keep`
-        work as in `command`."""
-        return await self._client._run(requests.send_dead_letters(self._path, key, keep), timeout)
-
-    async def drop_dead_letters(
-        self, *, key: str | None = None, keep: float | None = None, timeout: float | None = None
-    ) -> int:
-        """Deletes the agent's dead letters, and returns their number. `key` and `keep` work as in `command`."""
-        return await self._client._run(requests.drop_dead_letters(self._path, key, keep), timeout)
-
-    async def end(
-        self, *, force: bool = False, key: str | None = None, keep: float | None = None, timeout: float | None = None
-    ) -> bool:
-        """Deletes the agent with its state, and returns whether the agent existed. A later command creates a new agent.
-
-        The call waits for the agent's pending effects. It raises `Refused` if they take too long, or if the agent has
-        dead letters. With `force`, both are dropped. `key` and `keep` work as in `command`.
-        """
-        return await self._client._run(requests.end(self._path, force, key, keep), timeout)
-
-    async def erase(self, *, force: bool = False, timeout: float | None = None) -> None:
-        """Removes the agent with its rows, history, messages and remembered replies. This cannot be undone.
-
-        The call succeeds even if nothing is stored. It waits for the agent's pending effects, and raises `NotHappened`
-        if they take too long. It raises `Refused` while the agent has dead letters. With `force`, both are dropped.
-
-        If an attempt may have run, the client raises `UnknownOutcome` and does not retry, because a command may have
-        created a new agent since then. To erase that one too, call `erase` again.
-        """
-        await self._client._run(requests.erase(self._path, force), timeout)
-
-    async def history(self, *, timeout: float | None = None) -> AsyncIterator[Change]:
-        """Yields the agent's recorded changes, the newest first. Yields nothing if the module's history is switched
-        off. Needs the role `admin`. The changes are fetched in pages, and `timeout` applies to each page."""
-        cursor = None
-        while True:
-            page = await self.history_page(cursor, timeout=timeout)
-            for change in page.changes:
-                yield change
-            if (cursor := page.next) is None:
-                return
-
-    async def history_page(
-        self, cursor: str | None = None, *, limit: int | None = None, timeout: float | None = None
-    ) -> HistoryPage:
-        """Returns one page of `history`, with at most `limit` changes (1 to 1,000). To get older changes, pass the
-        page's `next` as `cursor`."""
-        return await self._client._run(history_page(self._path, cursor, limit), timeout)
-
 
 class AsyncKeyspace:
     """A handle to a keyspace, which maps string keys to binary values."""
 
+    get = awaited(Keyspace.get)
+    put = awaited(Keyspace.put)
+    delete = awaited(Keyspace.delete)
+    keys = iterated(Keyspace.keys)
+    watch = iterated(Keyspace.watch)
+
     def __init__(self, client: AsyncClient, path: str) -> None:
         self._client, self._path = client, path
-
-    async def get(self, key: str, *, max_age: float | None = None, timeout: float | None = None) -> Value:
-        """Returns the key's value and its ETag. Raises `NotFound` if the key does not exist.
-
-        With `max_age`, the value may be up to this many seconds old (at most 24 hours). Any replica can then answer.
-        """
-        return await self._client._run(requests.get(self._path, key, max_age), timeout)
-
-    async def put(
-        self,
-        key: str,
-        value: bytes | bytearray | memoryview | str,
-        *,
-        if_match: str | None = None,
-        if_none_match: Literal["*"] | None = None,
-        expires: float | None = None,
-        timeout: float | None = None,
-    ) -> str:
-        """Stores a value under the key, and returns the new ETag. To store a file, pass `file.read()`.
-
-        You can make the write conditional. If the condition is not met, the call raises `PreconditionFailed`.
-
-        - `if_match=etag`: write only if the current value has this ETag.
-        - `if_match="*"`: write only if the key exists.
-        - `if_none_match="*"`: write only if the key does not exist.
-
-        With `expires`, the key is deleted after this many seconds: 1 second to 3,650 days.
-        """
-        conditions = {"If-Match": if_match, "If-None-Match": if_none_match}
-        return await self._client._run(requests.put(self._path, key, value, conditions, expires), timeout)
-
-    async def delete(self, key: str, *, if_match: str | None = None, timeout: float | None = None) -> None:
-        """Deletes the key if it exists. With `if_match`, raises `PreconditionFailed` unless the current value has this
-        ETag."""
-        await self._client._run(requests.delete(self._path, key, {"If-Match": if_match}), timeout)
-
-    async def keys(self, prefix: str = "", *, timeout: float | None = None) -> AsyncIterator[str]:
-        """Yields all keys that start with `prefix`, sorted bytewise. The keys are fetched in pages of up to 1,000, and
-        `timeout` applies to each page."""
-        cursor = None
-        while True:
-            page, cursor = await self._client._run(requests.page(self._path, prefix, cursor), timeout)
-            for key in page:
-                yield key
-            if cursor is None:
-                return
-
-    def watch(self, prefix: str = "", *, timeout: float | None = None) -> AsyncIterator[KeyChange]:
-        """Yields a `put` for each key that starts with `prefix`, then `ready`, and then each change.
-
-        If a key changes several times in quick succession, you may get only its last state. If a node fails, the watch
-        reconnects, and yields what has changed meanwhile, including removals.
-        `timeout` applies only to starting the watch.
-        """
-        return self._client._stream(watch_keys(self._path, prefix), KeyChanges(), timeout)

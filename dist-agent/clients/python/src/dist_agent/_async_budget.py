@@ -1,21 +1,23 @@
-"""Budgets and holds for the async client. This module mirrors `_budget`."""
+"""Budgets and holds for the async client. They take most of their methods from `_budget`: see `_twins`."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Coroutine, Generator, Mapping
+from collections.abc import Coroutine, Generator, Mapping
 from types import TracebackType
 from typing import Any, Self
 
 import anyio
 
 from . import _budget_requests as requests
-from ._budget_requests import AtEnd, Limit, OpenHold, Units, Usage, then
+from ._budget import Budget, Hold
+from ._budget_requests import AtEnd, Limit, Units
 from ._cluster import Sending
 from ._errors import LimitReached
 from ._hold import BaseHold, is_orphaned
-from ._requests import Request, end
+from ._requests import Request, then
 from ._sender import AsyncSender
+from ._twins import awaited, iterated
 
 
 class AsyncBudget:
@@ -28,50 +30,17 @@ class AsyncBudget:
     unknown limit, the call raises `Refused`.
     """
 
+    set = awaited(Budget.set)
+    add = awaited(Budget.add)
+    drop = awaited(Budget.drop)
+    take = awaited(Budget.take)
+    charge = awaited(Budget.charge)
+    usage = awaited(Budget.usage)
+    holds = iterated(Budget.holds)
+    end = awaited(Budget.end)
+
     def __init__(self, client: AsyncSender, path: str) -> None:
         self._client, self._path = client, path
-
-    async def set(
-        self,
-        limits: Mapping[str, Limit],
-        *,
-        key: str | None = None,
-        keep: float | None = None,
-        timeout: float | None = None,
-    ) -> dict[str, int]:
-        """Creates or changes the named limits."""
-        return await self._client._run(requests.set_limits(self._path, limits, key, keep), timeout)
-
-    async def add(
-        self, units: Units, *, key: str | None = None, keep: float | None = None, timeout: float | None = None
-    ) -> dict[str, int]:
-        """Adds extra units to the named limits, such as credits that a customer has bought."""
-        return await self._client._run(requests.add(self._path, units, key, keep), timeout)
-
-    async def drop(
-        self, *names: str, key: str | None = None, keep: float | None = None, timeout: float | None = None
-    ) -> dict[str, int]:
-        """Removes the named limits."""
-        return await self._client._run(requests.drop(self._path, names, key, keep), timeout)
-
-    async def take(
-        self,
-        units: Units,
-        *,
-        limits: Mapping[str, Limit] | None = None,
-        key: str | None = None,
-        keep: float | None = None,
-        timeout: float | None = None,
-    ) -> dict[str, int]:
-        """Takes units from all limits that `units` names, or raises `LimitReached` and takes nothing. The argument
-        `limits` defines limits to create first, if they do not exist yet."""
-        return await self._client._run(requests.take(self._path, units, limits, key, keep), timeout)
-
-    async def charge(
-        self, units: Units, *, key: str | None = None, keep: float | None = None, timeout: float | None = None
-    ) -> dict[str, int]:
-        """Charges units that have already been used, even if this exceeds a limit."""
-        return await self._client._run(requests.settle(self._path, None, units, key, keep), timeout)
 
     def reserve(
         self,
@@ -117,27 +86,6 @@ class AsyncBudget:
         """Returns a handle to a hold, such as one that another process has reserved. Sends no request."""
         return AsyncHold(self._client, self._path, name)
 
-    async def usage(self, *, timeout: float | None = None) -> dict[str, Usage]:
-        """Returns the state of each limit. Raises `NotFound` if the budget does not exist."""
-        return await self._client._run(requests.usage(self._path), timeout)
-
-    async def holds(self, *, timeout: float | None = None) -> AsyncIterator[OpenHold]:
-        """Yields all open holds, sorted by name. The holds are fetched in pages of up to 1,000, and `timeout` applies
-        to each page."""
-        after = None
-        while True:
-            page, after = await self._client._run(requests.holds(self._path, after), timeout)
-            for hold in page:
-                yield hold
-            if after is None:
-                return
-
-    async def end(
-        self, *, force: bool = False, key: str | None = None, keep: float | None = None, timeout: float | None = None
-    ) -> bool:
-        """Deletes the budget with its limits and holds, and returns whether the budget existed."""
-        return await self._client._run(end(self._path, force, key, keep), timeout)
-
 
 class AsyncHold(BaseHold[AsyncSender]):
     """A handle to a hold: units that are reserved in a budget. When you leave an `async with` block on the hold, the
@@ -154,38 +102,9 @@ class AsyncHold(BaseHold[AsyncSender]):
     fails, the hold stays open until it expires.
     """
 
-    async def settle(
-        self,
-        units: Units | None = None,
-        *,
-        key: str | None = None,
-        keep: float | None = None,
-        timeout: float | None = None,
-    ) -> dict[str, int]:
-        """Closes the hold, charges the units that you have really used, and returns the units that are left.
-
-        If `units` omits a limit of the hold, that limit is charged the reserved amount. The units are charged even if
-        they exceed a limit, or if the hold has ended. So after `UnknownOutcome`, call the error's `retry`: another
-        `settle` could charge twice. After `NotHappened`, call `settle` again.
-        """
-        return await self._client._run_again(self._prepare_settle(units, key, keep, timeout), timeout)
-
-    async def release(
-        self, *, key: str | None = None, keep: float | None = None, timeout: float | None = None
-    ) -> dict[str, int]:
-        """Closes the hold without a charge, and returns the units that are left. You can call this even if the hold has
-        already ended."""
-        return await self._client._run_again(self._prepare_release(key, keep, timeout), timeout)
-
-    async def extend(self, seconds: float, *, timeout: float | None = None) -> int:
-        """Makes the hold last for `seconds` from the moment when the cluster runs the command. Returns the hold's new
-        end time, in milliseconds since 1970.
-
-        Raises `HoldEnded` if the hold is no longer open. If the client needed more than one attempt, and `seconds` have
-        passed since the call began, the hold may already have ended. The call then raises `HoldEnded`, too, and so does
-        `UnknownOutcome.retry`.
-        """
-        return await self._client._run(requests.extend(self._path, self.name, seconds), timeout)
+    settle = awaited(Hold.settle)
+    release = awaited(Hold.release)
+    extend = awaited(Hold.extend)
 
     async def _reserve(self, request: Request[dict[str, int]], timeout: float | None, *, is_named: bool) -> Self:
         reserving = await self._client._begin(then(request, self._reserved), timeout)

@@ -1,4 +1,4 @@
-"""Budgets and holds for the blocking client."""
+"""Budgets and holds for the blocking client. The async client shares most of these methods: see `_twins`."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from types import TracebackType
 from typing import Self
 
 from . import _budget_requests as requests
-from ._budget_requests import AtEnd, Limit, OpenHold, Units, Usage, then
+from ._budget_requests import AtEnd, Limit, OpenHold, Units, Usage
 from ._cluster import Sending
 from ._errors import LimitReached
 from ._hold import CLEANUP_TIMEOUT, BaseHold, is_orphaned
-from ._requests import Request, end
+from ._requests import Request, end, then
 from ._sender import Sender
 
 
@@ -120,12 +120,7 @@ class Budget:
     def holds(self, *, timeout: float | None = None) -> Iterator[OpenHold]:
         """Yields all open holds, sorted by name. The holds are fetched in pages of up to 1,000, and `timeout` applies
         to each page."""
-        after = None
-        while True:
-            page, after = self._client._run(requests.holds(self._path, after), timeout)
-            yield from page
-            if after is None:
-                return
+        return self._client._rows(lambda after, _: requests.holds(self._path, after), timeout)
 
     def end(
         self, *, force: bool = False, key: str | None = None, keep: float | None = None, timeout: float | None = None

@@ -4,16 +4,13 @@ no I/O."""
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Literal, NotRequired, TypedDict, TypeVar
+from typing import Any, Literal, NotRequired, TypedDict
 
 from . import _requests as requests
 from ._errors import HoldEnded, LimitReached
-from ._requests import DAY, HoldTime, Request
-
-T = TypeVar("T")
-U = TypeVar("U")
+from ._requests import DAY, HoldTime, Request, then
 
 Units = Mapping[str, int]
 """A number of units for each named limit."""
@@ -79,13 +76,6 @@ class OpenHold(TypedDict):
     ends_at_ms: int
     """When the hold ends, in milliseconds since 1970."""
     at_end: AtEnd
-
-
-def then(request: Request[T], convert: Callable[[T], U]) -> Request[U]:
-    """Returns a copy of the request that passes its result through `convert`. `UnknownOutcome.retry` returns the
-    converted result, too."""
-    untyped: Request[Any] = request
-    return replace(untyped, read=lambda answer: convert(request.read(answer)))
 
 
 def set_limits(path: str, limits: Mapping[str, Limit], key: str | None, keep: float | None) -> Request[dict[str, int]]:

@@ -12,7 +12,7 @@ from urllib.parse import urlencode
 
 from ._core import Answer
 from ._encoding import from_json, to_json
-from ._requests import _JSON, Request, T, V, _quoted
+from ._requests import _JSON, Request, T, V, _quoted, then
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -134,7 +134,11 @@ class Search:
         """Builds the request for one page of rows."""
         return _request(self.names, self.options, _page, cursor=cursor, limit=limit)
 
-    def count(self, cursor: str | None) -> Request[tuple[int, str | None]]:
+    def rows(self, cursor: str | None, limit: int | None) -> Request[tuple[list[Found], str | None]]:
+        """Like `page`, but the result is a pair of the rows and the next cursor."""
+        return then(self.page(cursor, limit), lambda page: (page.agents, page.next))
+
+    def count(self, cursor: str | None) -> Request[tuple[list[int], str | None]]:
         """Builds the request for one part of a count. Its result also has the cursor of the next part, if any."""
         return _request([*self.names, "count"], self.options, _count, cursor=cursor)
 
@@ -185,9 +189,9 @@ def _page(answer: Answer) -> FoundPage:
     return FoundPage(rows, found.get("next"))
 
 
-def _count(answer: Answer) -> tuple[int, str | None]:
+def _count(answer: Answer) -> tuple[list[int], str | None]:
     found = from_json(answer.body)
-    return int(found["count"]), found.get("next")
+    return [int(found["count"])], found.get("next")
 
 
 def _groups(mean: Callable[[Any], Any], answer: Answer) -> list[Group]:

@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 
 from ._core import Answer
 from ._encoding import from_json
-from ._requests import Request
+from ._requests import Request, then
 
 
 @dataclass(frozen=True)
@@ -99,6 +99,11 @@ def history_page(path: str, cursor: str | None, limit: int | None) -> Request[Hi
     """Builds the request for one page of an agent's history."""
     asked = urlencode({name: value for name, value in [("cursor", cursor), ("limit", limit)] if value is not None})
     return Request("GET", f"{path}/history{asked and '?'}{asked}", _page)
+
+
+def changes(path: str, cursor: str | None) -> Request[tuple[list[Change], str | None]]:
+    """Like `history_page`, but the result has only the changes and the next cursor."""
+    return then(history_page(path, cursor, None), lambda page: (page.changes, page.next))
 
 
 def _page(answer: Answer) -> HistoryPage:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any, Generic, Self, TypeVar
 
 from . import _budget_requests as requests
-from ._budget_requests import Units, then
+from ._budget_requests import Units
 from ._cluster import Cluster, Sending
 from ._errors import DistAgentError, HoldEnded
-from ._requests import Request
+from ._requests import Request, then
 
 C = TypeVar("C", bound=Cluster[Any])
 

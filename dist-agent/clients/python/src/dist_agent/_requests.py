@@ -14,6 +14,7 @@ from ._encoding import from_json, to_json
 from ._errors import DistAgentError, Refused
 
 T = TypeVar("T")
+U = TypeVar("U")
 
 # The type of a message or an answer. Only type checkers need its default, which Python supports from 3.13 on.
 if TYPE_CHECKING:
@@ -178,6 +179,13 @@ class AgentAnswer:
     """The human-readable description of the error."""
     refusal: Any = None
     """With the error `refused`, the error that the agent's method has returned."""
+
+
+def then(request: Request[T], convert: Callable[[T], U]) -> Request[U]:
+    """Returns a copy of the request that passes its result through `convert`. `UnknownOutcome.retry` returns the
+    converted result, too."""
+    untyped: Request[Any] = request
+    return replace(untyped, read=lambda answer: convert(request.read(answer)))
 
 
 def agent_path(quota: str, module: str, key: str) -> str:

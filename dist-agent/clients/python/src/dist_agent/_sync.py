@@ -1,34 +1,27 @@
-"""The blocking client."""
+"""The blocking client. The async client shares most of these methods, and `_twins` has the rule for their bodies."""
 
 from __future__ import annotations
 
-import math
-import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cache
 from types import EllipsisType, TracebackType
 from typing import Any, Concatenate, Literal, ParamSpec, Self, TypeVar, Unpack
 
 from . import _requests as requests
-from ._batch import Batch, Command, request_of
+from ._batch import Command, request_of
 from ._budget import Budget
 from ._classes import call_of, name_of, search_of
-from ._cluster import BROKEN, answer_of, is_stream, lost
-from ._core import Answer, Lost, Problem, Send, Step
-from ._errors import NotHappened, Refusal, ReplyLost
-from ._find import ALL, MAX_PAGE_ROWS, CountOptions, F, FindOptions, Found, FoundPage, Group, Module, Search
+from ._errors import Refusal, ReplyLost
+from ._find import ALL, CountOptions, F, FindOptions, Found, FoundPage, Group, Module
 from ._fix import Fix
-from ._history import Change, HistoryPage, history_page
+from ._history import Change, HistoryPage, changes, history_page
 from ._key_changes import KeyChange, KeyChanges, watch_keys
 from ._listener import Listener, Stop
-from ._network import AttemptTimeouts
 from ._requests import (
     AgentAnswer,
     AgentWithDeadLetters,
     Changes,
     DeadLetter,
-    Events,
-    InvalidEvent,
     Messages,
     Request,
     Seen,
@@ -76,7 +69,7 @@ class Client(Sender):
 
         `None` removes a limit. By default, `rate_limit` and `max_bytes` stay unchanged.
         """
-        self._run(requests.put_quota(quota, limit, rate_limit, max_bytes), timeout)
+        return self._run(requests.put_quota(quota, limit, rate_limit, max_bytes), timeout)
 
     def put_keyspace(
         self, keyspace: str, policy: Mapping[str, float] | None = None, *, timeout: float | None = None
@@ -86,7 +79,7 @@ class Client(Sender):
         `policy` has the fields of the HTTP interface, such as `{"min_shards": 4}`. By default, the number of a new
         keyspace's shards adapts to the load.
         """
-        self._run(requests.put_keyspace(keyspace, policy), timeout)
+        return self._run(requests.put_keyspace(keyspace, policy), timeout)
 
     def commands(
         self, quota: str, commands: Iterable[Command | tuple[str, str, Any]], *, timeout: float | None = None
@@ -120,10 +113,7 @@ class Client(Sender):
         `key` within `keep` seconds (by default a day). The method then runs only where it has not succeeded yet.
         """
         fix = Fix(quota, call_of(method, (), arguments or {}), key, keep)
-        fix.begin([row.key for row in self._rows(fix.search(index, search), None, None, timeout)])
-        while commands := fix.next_round():
-            fix.after(self._run_batch(quota, commands, timeout))
-        return fix.results()
+        return self._run_fix(fix, fix.search(index, search), timeout)
 
     def query_all(
         self, quota: str, module: str, query: Any = None, *, timeout: float | None = None
@@ -133,12 +123,7 @@ class Client(Sender):
         The answers are fetched in pages, and `timeout` applies to each page. Each page is read at a different moment.
         An agent that exists during the whole loop appears exactly once. If an agent's query fails, its row has `error`.
         """
-        cursor = None
-        while True:
-            page, cursor = self._run(requests.answer_page(quota, module, query, cursor), timeout)
-            yield from page
-            if cursor is None:
-                return
+        return self._rows(lambda cursor, _: requests.answer_page(quota, module, query, cursor), timeout)
 
     def find(
         self,
@@ -174,7 +159,8 @@ class Client(Sender):
         While the index is being built, the call waits, and then raises `NotHappened` with the code `index_building`.
         With `allow_incomplete`, it does not wait, and may miss agents.
         """
-        yield from self._rows(search_of(quota, module, index, search, fields), limit, cursor, timeout)
+        prepare = cache(lambda: search_of(quota, module, index, search, fields))
+        return self._rows(lambda cursor, size: prepare().rows(cursor, size), timeout, cursor, limit)
 
     def find_page(
         self,
@@ -203,12 +189,8 @@ class Client(Sender):
     ) -> int:
         """Returns the number of rows that `find` would yield. Only `where` reads agents. A large count is the sum of
         pages that are read at different moments, and `timeout` applies to each page."""
-        prepared, total, cursor = search_of(quota, module, index, search), 0, None
-        while True:
-            part, cursor = self._run(prepared.count(cursor), timeout)
-            total += part
-            if cursor is None:
-                return total
+        prepared = search_of(quota, module, index, search)
+        return self._sum(lambda cursor, _: prepared.count(cursor), timeout)
 
     def groups(
         self,
@@ -233,12 +215,7 @@ class Client(Sender):
     ) -> Iterator[AgentWithDeadLetters]:
         """Yields each agent in a quota that has dead letters. With `module`, yields only the agents of this module.
         The nodes examine all agents, in pages of up to 1,000, and `timeout` applies to each page."""
-        cursor = None
-        while True:
-            page, cursor = self._run(requests.dead_letter_page(quota, module, cursor), timeout)
-            yield from page
-            if cursor is None:
-                return
+        return self._rows(lambda cursor, _: requests.dead_letter_page(quota, module, cursor), timeout)
 
     def close(self) -> None:
         """Closes the client's connections. Calls in flight fail with an error that shows whether their request may have
@@ -252,66 +229,6 @@ class Client(Sender):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
-
-    def _run_batch(self, quota: str, commands: list[Request[Any]], timeout: float | None) -> list[Any]:
-        connections = self._open()
-        with closing(Batch(self, quota, commands, timeout, self._run_again)) as batch:
-            while (request := batch.next_request()) is not None:
-                sending, send = request
-                time.sleep(send.pause)
-                batch.after(connections.attempt(sending, send, time.monotonic() + send.timeout))
-            return batch.results
-
-    def _rows(self, search: Search, limit: int | None, cursor: str | None, timeout: float | None) -> Iterator[Found]:
-        while limit != 0:
-            size = None if limit is None else min(limit, MAX_PAGE_ROWS)
-            page = self._run(search.page(cursor, size), timeout)
-            yield from page.agents
-            if (cursor := page.next) is None:
-                return
-            if limit is not None:
-                limit -= len(page.agents)
-
-    def _stream(
-        self, request: Request[None], events: Events[T], timeout: float | None, stop: Stop, end: float = math.inf
-    ) -> Generator[T]:
-        sending = self._prepare(request, timeout)
-        call = self._call(sending, timeout)
-        step: Step = call.begin(time.monotonic())
-        while isinstance(step, Send):
-            if stop.requested.wait(step.pause):
-                return
-            sending.request = events.resume(request)
-            connections, timeouts, response = self._open(), AttemptTimeouts(step.timeout), None
-            transport = connections.for_stream()
-            got: Answer | Lost | Problem = Lost("the stream ended", was_sent=True)
-            try:
-                response = transport.handle_request(self._stream_request(sending, step, timeouts))
-                if is_stream(response):
-                    stop.connection = response.extensions["network_stream"].get_extra_info("socket")
-                    timeouts.wait_for_events(end)
-                    events.connect()
-                    for chunk in response.iter_raw():
-                        found = events.read(chunk)
-                        if events.has_begun:
-                            call.stream_started(end)
-                        yield from found
-                else:
-                    response.read()
-                    got = answer_of(response)
-            except BROKEN as error:
-                got = lost(error)
-            except InvalidEvent as error:
-                got = self._not_from_node(sending, call, 200, str(error))
-            finally:
-                stop.connection = None
-                if response is None or response.is_server_error:
-                    self._first.after(step.node, may_be_old=False, got=None, now=time.monotonic())
-                if response is not None:
-                    response.close()
-                transport.close()
-            step = got if isinstance(got, Problem) else call.after(time.monotonic(), got)
-        self._settle(sending, call, step, lambda timeout: self._stream(request, events, timeout, stop))
 
 
 class _Calls:
@@ -334,9 +251,8 @@ class _Calls:
         The arguments are checked before they are sent, and the result has its declared type. Raises the method's
         `Refusal`, which is also a `Refused`. For an idempotency key or a timeout, see `with_options`.
         """
-        request = call_of(method, args, kwargs).request_for(self._path, *self._options)
-        result: T = self._client._run(request, self._timeout)
-        return result
+        request: Request[T] = call_of(method, args, kwargs).request_for(self._path, *self._options)
+        return self._client._run(request, self._timeout)
 
 
 class Agent(_Calls):
@@ -382,7 +298,7 @@ class Agent(_Calls):
         reconnects to another node, and continues until you leave the loop. `timeout` applies only to starting the
         watch. If the agent's method refuses the query, the watch ends with `Refused`.
         """
-        return self._client._stream(requests.watch(self._path, query), Changes(), timeout, Stop())
+        return self._client._stream(requests.watch(self._path, query), Changes(), timeout)
 
     def until(self, query: Any, condition: Callable[[Any], object], *, timeout: float | None = None) -> Any:
         """Watches the query until its answer meets the condition, and returns that answer.
@@ -391,19 +307,7 @@ class Agent(_Calls):
         a condition that stays true. The wait continues while the agent does not exist, and if a node fails. Otherwise,
         it fails like `watch`.
         """
-        seconds, was_read = self._client._seconds(timeout), False
-        request, end = requests.watch(self._path, query), time.monotonic() + seconds
-        with closing(self._client._stream(request, Changes(), seconds, Stop(), end)) as changes:
-            while True:
-                try:
-                    seen = next(changes)
-                except NotHappened as error:
-                    if not was_read:
-                        raise
-                    raise TimeoutError(f"no answer has met the condition within {seconds} s") from error
-                was_read = True
-                if seen.active and condition(seen.answer):
-                    return seen.answer
+        return self._client._until(requests.watch(self._path, query), condition, self._client._seconds(timeout))
 
     def listen(self, after: str | None = None, *, timeout: float | None = None) -> Listener:
         """Begins to listen to the agent's messages, and returns an iterator over them. The agent need not exist yet.
@@ -426,7 +330,7 @@ class Agent(_Calls):
         `timeout` applies only to starting the listener.
         """
         stop = Stop()
-        return Listener(self._client._stream(requests.listen(self._path), Messages(after), timeout, stop), stop)
+        return Listener(self._client._stream(requests.listen(self._path), Messages(after), timeout, stop=stop), stop)
 
     def dead_letters(self, *, timeout: float | None = None) -> list[DeadLetter]:
         """Returns the agent's dead letters, oldest first. A dead letter is an effect that has failed permanently."""
@@ -464,17 +368,12 @@ class Agent(_Calls):
         If an attempt may have run, the client raises `UnknownOutcome` and does not retry, because a command may have
         created a new agent since then. To erase that one too, call `erase` again.
         """
-        self._client._run(requests.erase(self._path, force), timeout)
+        return self._client._run(requests.erase(self._path, force), timeout)
 
     def history(self, *, timeout: float | None = None) -> Iterator[Change]:
         """Yields the agent's recorded changes, the newest first. Yields nothing if the module's history is switched
         off. Needs the role `admin`. The changes are fetched in pages, and `timeout` applies to each page."""
-        cursor = None
-        while True:
-            page = self.history_page(cursor, timeout=timeout)
-            yield from page.changes
-            if (cursor := page.next) is None:
-                return
+        return self._client._rows(lambda cursor, _: changes(self._path, cursor), timeout)
 
     def history_page(
         self, cursor: str | None = None, *, limit: int | None = None, timeout: float | None = None
@@ -523,17 +422,12 @@ class Keyspace:
     def delete(self, key: str, *, if_match: str | None = None, timeout: float | None = None) -> None:
         """Deletes the key if it exists. With `if_match`, raises `PreconditionFailed` unless the current value has this
         ETag."""
-        self._client._run(requests.delete(self._path, key, {"If-Match": if_match}), timeout)
+        return self._client._run(requests.delete(self._path, key, {"If-Match": if_match}), timeout)
 
     def keys(self, prefix: str = "", *, timeout: float | None = None) -> Iterator[str]:
         """Yields all keys that start with `prefix`, sorted bytewise. The keys are fetched in pages of up to 1,000, and
         `timeout` applies to each page."""
-        cursor = None
-        while True:
-            page, cursor = self._client._run(requests.page(self._path, prefix, cursor), timeout)
-            yield from page
-            if cursor is None:
-                return
+        return self._client._rows(lambda cursor, _: requests.page(self._path, prefix, cursor), timeout)
 
     def watch(self, prefix: str = "", *, timeout: float | None = None) -> Iterator[KeyChange]:
         """Yields a `put` for each key that starts with `prefix`, then `ready`, and then each change.
@@ -542,4 +436,4 @@ class Keyspace:
         reconnects, and yields what has changed meanwhile, including removals.
         `timeout` applies only to starting the watch.
         """
-        return self._client._stream(watch_keys(self._path, prefix), KeyChanges(), timeout, Stop())
+        return self._client._stream(watch_keys(self._path, prefix), KeyChanges(), timeout)
