@@ -1,3 +1,5 @@
+//! Locks whose order is checked in tests, and published values that need no guards.
+//!
 #![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
 
 mod mirror;
