@@ -70,8 +70,6 @@ fn is_in_network(address: IpAddr, network: &str) -> Option<bool> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-
     fn proxy(url: &str, variables: &[(&str, &str)]) -> Option<String> {
         let variable = |name: &str| variables.iter().find(|pair| pair.0 == name).map(|pair| pair.1.to_owned());
         super::proxy(url, variable, |_| {}).map(|proxy| proxy.host().to_owned())
