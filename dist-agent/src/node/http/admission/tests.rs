@@ -87,7 +87,8 @@ async fn routes(clients: Option<&str>) -> (Fleet, Ways) {
         None,
         1,
     );
-    shared.set_fleet(fleet.clone());
+    // These tests need only the fleet, so the monitor's tasks are dropped.
+    shared.monitor.start(&fleet, Default::default(), &mut tokio::task::JoinSet::new());
     (fleet, Ways::new(shared, Admission::new(clients, 10)))
 }
 
