@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use super::*;
 use crate::client::Route;
 use crate::encoded::encode_query;
-use crate::hosting::ValueFactory;
+use crate::hosting::{UntypedReplica, ValueFactory};
 use crate::replica::ReplicaSpec;
 use crate::replica::claims::plant_stale_terms;
 use crate::routing::peek;
