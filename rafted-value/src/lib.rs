@@ -197,10 +197,6 @@ pub mod harness {
     pub use crate::testing::value_harness::{HarnessOutcome, ValueHarness};
 }
 
-// Removed as soon as all callers use the modules.
-#[doc(hidden)]
-pub use crate::{encoded::*, harness::*, hosting::*, requests::ClientSession, routing::*};
-
 // The built-in values of the crates above use these for their release gates, and for the types that they contain.
 #[doc(hidden)]
 pub use crate::{
