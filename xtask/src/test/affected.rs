@@ -103,8 +103,8 @@ mod tests {
         );
         assert_eq!(
             names(&["dist-agent/core/src/rules.rs"]),
-            "dist-agent dist-agent-app dist-agent-auth dist-agent-backup dist-agent-core dist-agent-ctl dist-agent-json \
-             dist-agent-monitor simulation"
+            "dist-agent dist-agent-app dist-agent-auth dist-agent-backup dist-agent-core dist-agent-ctl \
+             dist-agent-json dist-agent-monitor simulation"
         );
         assert!(names(&["dist-agent/clients/cases.json"]).contains("dist-agent-client"));
         assert!(names(&["batched-comm/tests/threads/mod.rs"]).contains("fleet-workers"));
