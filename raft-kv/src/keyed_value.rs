@@ -184,7 +184,7 @@ pub trait KeyedValue: Wire + Clone {
     /// replicas of such a type do not compare their values.
     const PARKS: bool = false;
 
-    /// Lets values expire.
+    /// Lets values expire. A node refuses the type if it has [`KeyedValue::RUNS_ON_LEADER`] or [`KeyedValue::DECIDES`].
     const EXPIRY: Option<&'static dyn Expiry<Self>> = None;
     /// Describes each change of a value, for the history of its key.
     const HISTORY: Option<&'static dyn History<Self>> = None;
@@ -265,7 +265,7 @@ pub trait KeyedValue: Wire + Clone {
     }
 
     /// Returns the log time at which [`KeyedValue::timeout`] should run, if any. The result must depend on the value
-    /// alone. If the timeout only removes the value, set [`KeyedValue::EXPIRY`] instead.
+    /// alone. To hide a value as soon as its deadline has passed, set [`KeyedValue::EXPIRY`] instead.
     fn deadline(&self) -> Option<LogTime> {
         Self::EXPIRY?.deadline(self)
     }

@@ -11,7 +11,8 @@ use crate::history::{HistoryEntry, Recorder, read_page};
 use crate::rows::Rows;
 
 /// Makes values *expire*. From its deadline on, queries and commands treat a value as missing, even before the shard
-/// has removed it. Set [`KeyedValue::EXPIRY`], and implement neither `deadline` nor `timeout` there.
+/// has removed it. Set [`KeyedValue::EXPIRY`], and implement neither `deadline` nor `timeout` there. Every replica
+/// must run the commands, so set [`KeyedValue::RUNS_ON_LEADER`] to `false`.
 pub trait Expiry<K> {
     /// Returns the log time at which the value expires, if any. The result must depend on the value alone.
     fn deadline(&self, value: &K) -> Option<LogTime>;
@@ -207,8 +208,11 @@ pub(crate) fn find_conflict<K: KeyedValue>() -> Option<&'static str> {
              `RUNS_ON_LEADER` to `false`, or use `HISTORY` and `rows` instead",
         );
     }
-    (K::DECIDES && K::EXPIRY.is_some())
-        .then_some("has `DECIDES` and `EXPIRY`, but `decide` would see expired values: use `deadline` and `timeout`")
+    // A command that removes an expired value would reject its own result. A rejected command must change nothing.
+    ((K::RUNS_ON_LEADER || K::DECIDES) && K::EXPIRY.is_some()).then_some(
+        "has `EXPIRY`, but its leader would compute results from expired values: set `RUNS_ON_LEADER` and `DECIDES` to \
+         `false`, or use `deadline` and `timeout` instead",
+    )
 }
 
 /// How a key is counted within its account: see [`KeyedValue::label`].
@@ -224,5 +228,38 @@ impl Label {
     /// names a group of keys of one account and generation, or 0 for none. Active keys are also counted separately.
     pub fn new(generation: u64, batch: u64, is_active: bool) -> Self {
         Self { generation, batch, is_active }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    rafted_value::messages! { struct Token(u64); }
+
+    impl KeyedValue for Token {
+        const NAME: &'static str = "token";
+        const EXPIRY: Option<&'static dyn Expiry<Self>> = Some(&Plain);
+        type Command = ();
+        type Reply = ();
+        type Query = ();
+        type Answer = ();
+
+        fn query(&self, _: &str, (): ()) {}
+    }
+
+    impl Expiry<Token> for Plain {
+        fn deadline(&self, token: &Token) -> Option<LogTime> {
+            Some(LogTime::from_millis(token.0))
+        }
+
+        fn first_version(&self) -> u32 {
+            1
+        }
+    }
+
+    #[test]
+    fn expiry_is_refused_on_the_leader() {
+        assert!(find_conflict::<Token>().unwrap().contains("set `RUNS_ON_LEADER`"));
     }
 }

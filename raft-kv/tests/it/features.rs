@@ -17,11 +17,14 @@ messages! {
     struct Cart { items: Rows, last: String, until: Option<LogTime> }
     /// Adds an item. The cart expires after this many ms.
     struct Add(String, u64);
+    /// A value whose commands run on the leader.
+    struct Note(String);
 }
 
 impl KeyedValue for Cart {
     raft_kv::versions!();
     const NAME: &'static str = "cart";
+    const RUNS_ON_LEADER: bool = false;
     const EXPIRY: Option<&'static dyn Expiry<Self>> = Some(&Carts);
     const HISTORY: Option<&'static dyn History<Self>> = Some(&Carts);
     type Command = Add;
@@ -78,12 +81,35 @@ impl History<Cart> for Carts {
     }
 }
 
+impl KeyedValue for Note {
+    const NAME: &'static str = "note";
+    const HISTORY: Option<&'static dyn History<Self>> = Some(&Notes);
+    type Command = String;
+    type Reply = ();
+    type Query = ();
+    type Answer = ();
+
+    fn command(_: Option<&Self>, _: &str, text: String) -> Outcome<Self, ()> {
+        if text.is_empty() { Outcome::remove(()) } else { Outcome::set(Self(text), ()) }
+    }
+
+    fn query(&self, _: &str, (): ()) {}
+}
+
+struct Notes;
+
+impl History<Note> for Notes {
+    fn entry(&self, _: &Context<'_>, _: &str, before: Option<&Note>, after: Option<&Note>) -> Vec<u8> {
+        [before, after].map(|note| note.map_or("nothing", |note| note.0.as_str())).join(" to ").into_bytes()
+    }
+}
+
 async fn add(carts: &Keyspace<Cart>, key: &str, item: &str, lifetime: Duration) -> u64 {
     carts.command(key, Add(item.into(), lifetime.as_millis() as u64)).timeout(DEADLINE).await.unwrap()
 }
 
-async fn entries(carts: &Keyspace<Cart>, key: &str, after: u64) -> Vec<String> {
-    let changes = carts.history(key, after).timeout(DEADLINE).await.unwrap();
+async fn entries<K: KeyedValue>(keyspace: &Keyspace<K>, key: &str, after: u64) -> Vec<String> {
+    let changes = keyspace.history(key, after).timeout(DEADLINE).await.unwrap();
     changes.into_iter().map(|change| String::from_utf8(change.entry).unwrap()).collect()
 }
 
@@ -131,5 +157,18 @@ async fn rows_and_histories_move_with_their_keys_and_values_expire() {
     assert_eq!(carts.query("bob", ()).await.unwrap(), "poison");
     assert_eq!(carts.remove_prefix("bob").await.unwrap(), 1);
     assert_eq!(entries(&carts, "bob", 0).await, ["", "removed"]);
+    stop_all(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn commands_that_run_on_the_leader_write_histories() {
+    let world = simulated(3);
+    let nodes = start_all_with(&world, || KeyedTypes::new().with::<Note>()).await;
+    let notes = nodes[0].open_keyspace::<Note>("notes", policy(1)).await.unwrap();
+    notes.keep_history(ALL_GROUPS, HOUR).timeout(DEADLINE).await.unwrap();
+    for text in ["tea", "milk", "", ""] {
+        notes.command("ann", text.to_owned()).timeout(DEADLINE).await.unwrap();
+    }
+    assert_eq!(entries(&notes, "ann", 0).await, ["nothing to tea", "tea to milk", "milk to nothing"]);
     stop_all(nodes).await;
 }
