@@ -1,4 +1,4 @@
-//! Tests the send queue and the mailboxes on real threads that pause at random (`tests/threads`). No timer fires, so
+//! Tests the send queue and the mailboxes on real threads that pause at random (`checked-locks`). No timer fires, so
 //! only a later message can make up for a lost wake-up. If the last wake-up of a round is lost, the test hangs. That is
 //! why each test has many short rounds instead of one long one.
 

@@ -1,4 +1,4 @@
-//! Tests a registry on real threads that pause at random (`batched-comm/tests/threads`). Several threads register, take
+//! Tests a registry on real threads that pause at random (`checked_locks::pauses`). Several threads register, take
 //! over and stop the same few names. A name must never have two owners, and nothing may be left at the end.
 
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! Tests the concurrent parts of a replica on real threads that pause at random (`batched-comm/tests/threads`).
+//! Tests the concurrent parts of a replica on real threads that pause at random (`checked_locks::pauses`).
 //! `simulation/thread_races.rs` tests a whole group.
 //!
 //! A lost wake-up should make a test hang. A timer or new work could wake the sleeping task anyway, and so hide the

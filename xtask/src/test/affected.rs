@@ -107,7 +107,7 @@ mod tests {
              dist-agent-json dist-agent-monitor simulation"
         );
         assert!(names(&["dist-agent/clients/cases.json"]).contains("dist-agent-client"));
-        assert!(names(&["batched-comm/tests/threads/mod.rs"]).contains("fleet-workers"));
+        assert!(names(&["batched-comm/checked-locks/src/lib.rs"]).contains("fleet-workers"));
         assert_eq!(affected(&crates, &["Cargo.lock"]).len(), crates.len());
     }
 

@@ -1,4 +1,4 @@
-//! Runs a group of three replicas on real threads that pause at random (`batched-comm/tests/threads`). The nodes, the
+//! Runs a group of three replicas on real threads that pause at random (`checked_locks::pauses`). The nodes, the
 //! network, the clients and the checks are those of the simulation. But the time is real, and each node writes its log
 //! and runs the value's code on threads, as it does outside tests.
 //!
