@@ -19,10 +19,14 @@ const UNCHECKED: [(&str, &str); 6] = [
     ("checked_locks::", "guarded"),
 ];
 /// The path prefixes of the files that may use a name of `UNCHECKED`.
-const EXEMPT: [(&str, &str); 2] = [
+const EXEMPT: [(&str, &str); 5] = [
     ("parking_lot", "batched-comm/checked-locks/"),
     // openraft's traits demand guards.
     ("guarded", "rafted-value/src/runtime/watch_channel.rs"),
+    // Two public functions return tokio's receivers, which they get from a `Mirror`.
+    ("watch", "batched-comm/checked-locks/src/mirror.rs"),
+    ("watch", "rafted-value/src/storage/store.rs"),
+    ("watch", "raft-fleet/src/fleet/membership.rs"),
 ];
 
 /// Returns the violations in all files of the product.
