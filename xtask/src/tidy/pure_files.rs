@@ -50,7 +50,6 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
         &[
             "discovery/log_backoff.rs",
             "discovery/seed.rs",
-            "discovery/dns/message.rs",
             "cluster.rs",
             "recovery/redundancy.rs",
             "fleet/outages.rs",
