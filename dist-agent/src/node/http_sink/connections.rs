@@ -163,7 +163,10 @@ fn with_remedy(error: &legacy::Error) -> String {
         Some(rustls::Error::InvalidMessage(_)) => {
             format!("{cause}; if the sink does not use TLS, begin its URL with http://")
         }
-        _ if cause.is::<Elapsed>() => format!("no connection within {CONNECT_TIMEOUT:?}"),
+        // For a host with one address, both time limits end together.
+        _ if cause.is::<Elapsed>() || cause.is::<tokio::time::error::Elapsed>() => {
+            format!("no connection within {CONNECT_TIMEOUT:?}")
+        }
         _ => cause.to_string(),
     }
 }
