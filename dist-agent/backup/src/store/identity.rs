@@ -2,9 +2,9 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use checked_locks::Mutex;
 use dist_agent_core::node_support::text_file;
 use rusty_s3::Credentials;
 use serde_json::Value;
@@ -42,7 +42,7 @@ impl Identity {
 
     /// Returns the credentials. If their renewal fails, returns the old ones, which may be valid for hours.
     pub(super) fn credentials(&self, now: Instant) -> Result<Credentials, Failure> {
-        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.cached.lock();
         let credentials = match &*cached {
             Some((old, since)) if now.duration_since(*since) < RENEW_AFTER => return Ok(old.clone()),
             Some((old, _)) => self.find().unwrap_or_else(|failure| {
@@ -57,7 +57,7 @@ impl Identity {
 
     /// Drops credentials that the bucket has refused.
     pub(super) fn forget(&self) {
-        *self.cached.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.cached.lock() = None;
     }
 
     /// Uses the first source that is configured. If it fails, no other is tried, because that would change the user.
