@@ -34,6 +34,7 @@ use crate::stored::AGENT_ENDED;
 use crate::task_api::{HttpRequest, TaskApi, TaskClient};
 use crate::task_call::TaskCall;
 
+#[cfg(feature = "test-runner")]
 pub use self::link::simulated::SimulatedRunner;
 
 /// The default time for all attempts of a task together.
@@ -50,6 +51,7 @@ pub fn register(pool: &Arc<Pool>, registry: &mut Registry) -> Result<(), String>
 }
 
 /// Like [`register`], with runners that are not processes. Call this within the node's runtime.
+#[cfg(feature = "test-runner")]
 pub fn register_simulated(pool: &Pool, registry: &mut Registry, start: SimulatedRunner) -> Result<(), String> {
     add_sinks(pool, registry, Box::new(move || Ok(TaskRunner::simulated(start.clone()))))
 }

@@ -27,6 +27,7 @@ type Take<'a> = &'a mut dyn FnMut(Block, &[u8]) -> Result<(), Error>;
 pub type Meter = fn(&'static str, Option<u64>) -> Box<dyn FnMut(&Block, usize)>;
 
 /// Shows nothing.
+#[cfg(any(test, feature = "test-store"))]
 pub const SILENT: Meter = |_, _| Box::new(|_, _| ());
 
 /// A backup. It stays open, so a job that replaces or deletes the file does not disturb the restore.

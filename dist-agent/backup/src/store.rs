@@ -7,6 +7,7 @@ mod bucket;
 mod identity;
 mod http;
 mod environment;
+#[cfg(any(test, fuzzing, feature = "test-store"))]
 mod memory;
 
 use std::path::Path;
@@ -16,6 +17,7 @@ use std::{fmt, io};
 
 use dist_agent_api::{Location, slip};
 
+#[cfg(any(test, fuzzing, feature = "test-store"))]
 pub use self::memory::Memory;
 
 /// The maximum size of an object. Each object is in memory as a whole, so that a request can be repeated.

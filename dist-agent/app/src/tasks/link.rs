@@ -6,6 +6,7 @@
 //!      '--> Down --a later start succeeds--> Up
 //! ```
 
+#[cfg(feature = "test-runner")]
 pub(super) mod simulated;
 
 use std::collections::BTreeMap;
