@@ -1,7 +1,6 @@
 //! Parses the console's commands.
 
 use std::{
-    fmt,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -254,14 +253,16 @@ pub enum NodeSelection {
 }
 
 /// Why a line cannot be parsed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
     /// No command has this name.
+    #[error("no command is named {name:?}: `help` lists them")]
     Unknown {
         /// The first word of the line.
         name: String,
     },
     /// The arguments do not match the command's usage.
+    #[error("invalid arguments in {given:?}; usage: {usage}")]
     Usage {
         /// The command's syntax.
         usage: &'static str,
@@ -269,17 +270,6 @@ pub enum ParseError {
         given: String,
     },
 }
-
-impl fmt::Display for ParseError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ParseError::Unknown { name } => write!(f, "no command is named {name:?}: `help` lists them"),
-            ParseError::Usage { usage, given } => write!(f, "invalid arguments in {given:?}; usage: {usage}"),
-        }
-    }
-}
-
-impl std::error::Error for ParseError {}
 
 /// Parses a line; `None` if it is blank or a comment.
 pub fn parse(line: &str) -> Result<Option<Command>, ParseError> {

@@ -65,16 +65,9 @@ pub struct Console<'a> {
 }
 
 /// An error that needs no further explanation. For such an error, the console does not print the nodes' logs.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{0}")]
 pub struct Reported(pub String);
-
-impl std::fmt::Display for Reported {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for Reported {}
 
 /// Whether the console continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

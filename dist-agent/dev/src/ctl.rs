@@ -42,16 +42,9 @@ const VARIABLE_PREFIX: &str = "DIST_AGENT_CTL_";
 const TOKEN_VARIABLE: &str = "DIST_AGENT_CTL_TOKEN";
 
 /// The error for a failed `ctl` command. `ctl` itself has already printed the reason.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("`ctl {0}` failed")]
 pub struct FailedCtl(String);
-
-impl std::fmt::Display for FailedCtl {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "`ctl {}` failed", self.0)
-    }
-}
-
-impl std::error::Error for FailedCtl {}
 
 /// An executable that has the subcommand `ctl`, and the addresses of the nodes to send requests to.
 #[derive(Clone)]
