@@ -243,7 +243,7 @@ impl Task<'_> {
 
     async fn record_failure(&self, exception: &str, traceback: String) {
         let trace = Trace { method: self.name.to_owned(), exception: exception.to_owned(), traceback };
-        Inspector::new(&self.agents).record_task_failure(&self.delivery.sender, trace).await;
+        Inspector::new(self.agents).record_task_failure(&self.delivery.sender, trace).await;
     }
 
     fn count(&self, end: &'static str) {

@@ -67,7 +67,7 @@ impl<B: Deref<Target = [u8]>> ArchiveWith<B> for InOneCopy {
 
 impl<B: Deref<Target = [u8]>, S: Fallible + Allocator + Writer + ?Sized> SerializeWith<B, S> for InOneCopy {
     fn serialize_with(bytes: &B, serializer: &mut S) -> Result<VecResolver, S::Error> {
-        ArchivedVec::serialize_from_slice(&**bytes, serializer)
+        ArchivedVec::serialize_from_slice(bytes, serializer)
     }
 }
 

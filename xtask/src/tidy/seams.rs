@@ -111,7 +111,7 @@ fn own_methods(code: &str, at: usize) -> Option<(&str, usize)> {
     }
     let name = own.split('<').next()?.rsplit("::").next()?.trim();
     // rustfmt indents the methods by one level, and ends the block at the level of `impl`.
-    let lines = body.lines().skip(1).take_while(|line| !line.strip_prefix(indent).is_some_and(|rest| rest == "}"));
+    let lines = body.lines().skip(1).take_while(|line| line.strip_prefix(indent) != Some("}"));
     let is_method = |line: &&str| {
         let is_one_level_deeper = line.len() - line.trim_start().len() == indent.len() + 4;
         is_one_level_deeper && find_word(line, "fn ").next().is_some()

@@ -498,7 +498,7 @@ impl<'a> Sender<'a> {
                 return turns.iter_mut().for_each(|turn| turn.report.end = TurnEnd::Failed(error.to_string()));
             }
         };
-        Outboxes::new(&self.agents).count_letters(&self.id, &buried);
+        Outboxes::new(self.agents).count_letters(&self.id, &buried);
         for Unsettled { report, dead, owner_suffix, .. } in turns {
             let Some((serial, reason)) = dead.take() else { continue };
             let (agent, target) = (self.id.as_stored(), &*report.lane.target);
