@@ -123,7 +123,7 @@ impl<K: KeyedValue> Shard<K> {
             ShardQuery::Versions(keys) => keys.iter().any(|key| matches!(self.keys().find(key), Found::MaybeParked)),
             ShardQuery::History(query) => match **query {
                 HistoryQuery::Rules(_) => false,
-                HistoryQuery::Changed { .. } => true,
+                HistoryQuery::Changed { .. } => self.moves.serves(query.hash()).is_ok(),
                 HistoryQuery::Read { .. } | HistoryQuery::Usage(_) => uses_disk(),
             },
             ShardQuery::Index(query) => {
