@@ -181,7 +181,10 @@ mod tests {
         type Small = Each<u64, u64>;
         let core = Arc::new(Core::<Small>::new(Arc::default(), None, None, None, 1));
         let mut inbox = Inbox::new(core, false);
-        assert!(size_of::<Core<Small>>() <= 200, "{}", size_of::<Core<Small>>());
+        // Only in tests, each of the worker's two locks has data for its checks.
+        let checks = size_of::<checked_locks::Mutex<u64>>() - size_of::<parking_lot::Mutex<u64>>();
+        let shipped = size_of::<Core<Small>>() - 2 * checks;
+        assert!(shipped <= 200, "{shipped}");
         let recv = size_of_val(&inbox.recv());
         assert!(recv <= 64, "{recv}");
     }
