@@ -2,7 +2,9 @@
 //!
 #![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
 
+#[cfg(feature = "published")]
 mod mirror;
+#[cfg(feature = "published")]
 mod published;
 #[cfg(feature = "test-checks")]
 mod checks;
@@ -11,7 +13,9 @@ mod plain;
 
 #[cfg(feature = "test-checks")]
 pub use checks::*;
+#[cfg(feature = "published")]
 pub use mirror::Mirror;
 #[cfg(not(feature = "test-checks"))]
 pub use plain::*;
+#[cfg(feature = "published")]
 pub use published::{Closed, Published, Subscription, guarded};
