@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::source::{Source, Violation, find_word, line_of};
 
 /// The maximum number of `#[doc(hidden)]` in all crates. Lower it when you remove some.
-const MAX_HIDDEN_ITEMS: usize = 200;
+const MAX_HIDDEN_ITEMS: usize = 145;
 /// The maximum number of a type's own methods, in all its files. Methods of traits do not count.
 const MAX_METHODS: usize = 80;
 
