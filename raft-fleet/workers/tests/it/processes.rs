@@ -142,7 +142,8 @@ fn available_names_run_on_both_sides_of_a_split_and_one_worker_of_each_is_left_w
     let (took, _) = cluster.wait_settled("devices", &all, names.start..new.end);
     println!("one worker per name is left after {took:?}");
     cluster.command_all(&all, "stop");
-    println!("{} messages", cluster.history().check(Nodes::Crashed));
+    let conflicts = before.iter().map(|instance| instance.split_once(':').unwrap().0.parse().unwrap()).collect();
+    println!("{} messages", cluster.history().check_with_conflicts(Nodes::Crashed, &conflicts));
 }
 
 #[test]

@@ -37,6 +37,12 @@ impl History {
 
     /// Checks each message, and returns how many were answered or delivered.
     pub fn check(&self, nodes: Nodes) -> usize {
+        self.check_with_conflicts(nodes, &BTreeSet::new())
+    }
+
+    /// Like `check`, but the workers `conflicts` have run twice. The loser passes its inbox to the winner, which may
+    /// already have taken a later message. So a one-way message to these workers may arrive late.
+    pub fn check_with_conflicts(&self, nodes: Nodes, conflicts: &BTreeSet<u32>) -> usize {
         let mut records: BTreeMap<Call, MessageRecord> = BTreeMap::new();
         for (_, _, event) in &self.events {
             match *event {
@@ -58,16 +64,18 @@ impl History {
             };
             assert!(is_right, "{call:?}: {record:?}\n{}", self.excerpt_for_call(*call));
         }
-        self.check_order();
+        self.check_order(|name, call| conflicts.contains(&name) && records[&call].outcome == Some(Outcome::Delivered));
         let is_done = |record: &&MessageRecord| matches!(record.outcome, Some(Outcome::Answered | Outcome::Delivered));
         records.values().filter(is_done).count()
     }
 
     /// Checks that messages from one caller to one worker arrive in order, even if the worker moves between nodes.
-    fn check_order(&self) {
+    fn check_order(&self, may_be_late: impl Fn(u32, Call) -> bool) {
         let mut taken: BTreeMap<(u32, u64), Vec<(u64, u64)>> = BTreeMap::new();
         for (_, _, event) in &self.events {
-            if let Event::Takes { name, token, call } = *event {
+            if let Event::Takes { name, token, call } = *event
+                && !may_be_late(name, call)
+            {
                 taken.entry((name, call.caller)).or_default().push((token, call.number));
             }
         }
