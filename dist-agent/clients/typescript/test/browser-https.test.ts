@@ -70,12 +70,11 @@ void describe("a page that uses HTTPS", { skip }, () => {
   async function open(address: string, key: string): Promise<Page> {
     const page = await tabs.newPage();
     await page.goto(origin);
-    const content = `
-      import { Client } from "dist-agent";
+    // Unlike a script tag, `import` reports a module that does not load.
+    await page.evaluate(`import("dist-agent").then(({ Client }) => {
       const connect = () => new Client("${address}", ${JSON.stringify({ token: nodes.known.token, timeout })});
-      for (const name of ["twin", "topic"]) globalThis[name] = connect().agent("acme", "topic", "${key}");`;
-    await page.addScriptTag({ type: "module", content });
-    await page.waitForFunction(() => "topic" in globalThis);
+      for (const name of ["twin", "topic"]) globalThis[name] = connect().agent("acme", "topic", "${key}");
+    })`);
     return page;
   }
 
