@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import functools
 import inspect
+import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from types import GenericAlias
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeAlias, TypeVar
 
 P = ParamSpec("P")
@@ -26,7 +28,11 @@ def awaited(method: Method[P, T]) -> Method[P, Coroutine[Any, Any, T]]:
 
 def iterated(method: Method[P, Iterator[T]]) -> Method[P, AsyncIterator[T]]:
     """Returns the async form of a method that returns an iterator."""
-    return _twin(method, "def twin{parameters}: return _body({arguments})", "Async{}")
+    twin = _twin(method, "def twin{parameters}: return _body({arguments})", "Async{}")
+    # `get_type_hints` looks names up in the blocking method's module, which does not import `AsyncIterator`.
+    item = method.__annotations__["return"].removeprefix("Iterator[").removesuffix("]")
+    twin.__annotations__ = {**method.__annotations__, "return": GenericAlias(AsyncIterator, item)}
+    return twin
 
 
 def _twin(method: Method[..., Any], source: str, result: str) -> Method[..., Any]:
@@ -37,6 +43,11 @@ def _twin(method: Method[..., Any], source: str, result: str) -> Method[..., Any
     exec(source.format(parameters=inspect.Signature(bare), arguments=arguments), scope)  # noqa: S102
     twin = scope["twin"]
     functools.update_wrapper(twin, method, (*functools.WRAPPER_ASSIGNMENTS, "__defaults__", "__kwdefaults__"))
-    twin.__qualname__ = f"Async{method.__qualname__.lstrip('_')}"
+    # The class body that calls `awaited` or `iterated` has the names under which `pickle` finds the twin.
+    owner = sys._getframe(2).f_locals
+    twin.__module__, twin.__qualname__ = owner["__module__"], f"{owner['__qualname__']}.{method.__name__}"
+    twin.__code__ = twin.__code__.replace(
+        co_name=twin.__name__, co_qualname=twin.__qualname__, co_filename=f"<{twin.__module__}.{twin.__qualname__}>"
+    )
     twin.__signature__ = signature.replace(return_annotation=result.format(signature.return_annotation))
     return method if TYPE_CHECKING else twin
