@@ -371,7 +371,8 @@ pub(crate) struct CredentialArgs {
     /// A file with the client's token. Without this flag, the token is taken from the variable DIST_AGENT_CTL_TOKEN
     #[arg(long, env = "DIST_AGENT_CTL_TOKEN_FILE", value_name = "FILE", global = true)]
     pub(crate) token_file: Option<PathBuf>,
-    /// The certificate of the authority that issued the nodes' HTTPS certificates, such as ca.pem from `tls init-ca`
+    /// The certificate of the authority that issued the nodes' HTTPS certificates, such as ca.pem from `tls init-ca`,
+    /// or a node's self-signed certificate
     #[arg(long, env = "DIST_AGENT_CTL_CA", value_name = "FILE", global = true)]
     pub(crate) ca: Option<PathBuf>,
     /// A client certificate to authenticate with: NAME.pem from `tls issue --client`, with NAME.key beside it

@@ -6,13 +6,21 @@ use std::path::Path;
 use dist_agent_api::MIN_TOKEN_BYTES;
 use dist_agent_client::{Client, https};
 use dist_agent_core::node_support::text_file::{self, FileError};
-use ureq::tls::{ClientCert, PrivateKey};
+use ureq::tls::{Certificate, ClientCert, PrivateKey};
 
 use crate::arguments::CredentialArgs;
 
 /// The environment variable that holds the token if no token file is given. No flag takes the token itself, because all
 /// users of a machine can see a process's command line.
 const TOKEN_VARIABLE: &str = "DIST_AGENT_CTL_TOKEN";
+
+/// Reads the certificates in a PEM file.
+fn certificates(path: &Path) -> Result<Vec<Certificate<'static>>, FileError> {
+    let bytes = std::fs::read(path).map_err(|error| FileError::new(path, error))?;
+    let text = batched_comm::text::decode(&bytes)
+        .map_err(|error| FileError::new(path, format!("{error}. The file must be in the PEM format")))?;
+    https::certificates(&text).map_err(|error| FileError::new(path, error))
+}
 
 /// Returns a client for the nodes at `urls`, with the credentials.
 pub(super) fn client(args: &CredentialArgs, urls: Vec<String>) -> Result<Client, FileError> {
@@ -30,8 +38,6 @@ pub(super) fn client(args: &CredentialArgs, urls: Vec<String>) -> Result<Client,
     {
         return Err(FileError::new(source, "it must be a token: ASCII text without spaces"));
     }
-    let certificates =
-        |path: &Path| https::certificates(&text_file::read(path)?).map_err(|error| FileError::new(path, error));
     let mut tls = https::tls();
     if let Some(path) = &args.ca {
         tls = tls.root_certs(certificates(path)?.into());
@@ -73,6 +79,9 @@ mod tests {
             let error = refused(&CredentialArgs { certificate: Some(path.clone()), ..CredentialArgs::default() });
             assert!(error.contains("given.key"), "{error}");
         }
+        std::fs::write(&path, b"\x30\x82\x01\x00").unwrap();
+        let error = refused(&CredentialArgs { ca: Some(path), ..CredentialArgs::default() });
+        assert!(error.contains("PEM format"), "{error}");
     }
 
     #[test]

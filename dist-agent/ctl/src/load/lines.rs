@@ -168,7 +168,7 @@ impl<'a> Lines<'a> {
                 '\n' if follows_return => {}
                 '\n' | '\r' => return Ok(Some(line)),
                 // NUL characters indicate UTF-32, or UTF-16 without a byte-order mark.
-                '\0' => return Err(self.error(NotText)),
+                '\0' => return Err(self.not_text()),
                 _ if line.len() >= MAX_BODY_BYTES => return Err(self.too_long()),
                 _ => line.push(character),
             }
@@ -182,7 +182,7 @@ impl<'a> Lines<'a> {
                 self.piece.1 += character.len_utf8();
                 return Ok(Some(character));
             } else if let Some(end) = self.end {
-                return end.map(|()| None).map_err(|error| self.error(error));
+                return end.map(|()| None).map_err(|NotText| self.not_text());
             }
             let bytes = self.input.fill_buf().map_err(|error| FileError::new(self.path, error))?;
             let (is_last, mut text) = (bytes.is_empty(), String::with_capacity(PIECE_BYTES));
@@ -192,6 +192,10 @@ impl<'a> Lines<'a> {
             self.end =
                 if let DecoderResult::Malformed(..) = result { Some(Err(NotText)) } else { is_last.then_some(Ok(())) };
         }
+    }
+
+    fn not_text(&self) -> FileError {
+        self.error(format!("{NotText}. The file must be uncompressed, with one JSON object in each line"))
     }
 
     fn too_long(&self) -> FileError {
@@ -278,8 +282,8 @@ mod tests {
             (b"name\tcredits\n", EXAMPLE),
             (b"[\n{},\n{}\n]", EXAMPLE),
             (long_array.as_bytes(), "one smaller command in each line"),
-            (b"PK\x03\x04\x14\0", "save it as UTF-8"),
-            (b"\xfd7zXZ\0\0", "save it as UTF-8"),
+            (b"PK\x03\x04\x14\0", "save it as UTF-8. The file must be uncompressed, with one JSON object"),
+            (b"\xfd7zXZ\0\0", "save it as UTF-8. The file must be uncompressed, with one JSON object"),
             (b"{\n\"key\": 1,\n", "nothing was sent, because 2 lines are malformed"),
         ];
         for (bytes, expected) in files {
