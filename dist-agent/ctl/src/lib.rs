@@ -82,7 +82,7 @@ const EXIT_USAGE: u8 = 2;
 #[derive(Debug, thiserror::Error)]
 enum CtlError {
     /// No node could handle the request.
-    #[error("{message}{}", no_node_hint(message, *answered))]
+    #[error("{message}{}", if *answered { "" } else { OTHER_NODES })]
     NoNode {
         /// The address and the error of each node that was tried.
         message: String,
@@ -178,17 +178,9 @@ impl From<dist_agent_backup::Error> for CtlError {
     }
 }
 
-/// Returns the hint that is appended to the error if no node could handle a request.
-fn no_node_hint(message: &str, answered: bool) -> &'static str {
-    if answered {
-        ""
-    } else if message.contains("invalid peer certificate") {
-        "; a node's certificate is not trusted. Give its authority, or the certificate itself if it is self-signed, \
-         with --ca FILE. It must be valid now, and have the host from --http as a subjectAltName"
-    } else {
-        "; is the cluster up? Other nodes are asked by --http ADDRESS:PORT, which takes a comma-separated list"
-    }
-}
+/// The hint that is appended to the error if no node answered.
+const OTHER_NODES: &str = "; is the cluster up? If a certificate is not trusted, give it or its authority with --ca FILE. \
+                           Other nodes are asked by --http ADDRESS:PORT, which takes a comma-separated list";
 
 /// Runs one command. `modules` has the modules of this program, and the names of those that show their states.
 pub fn run(args: &CtlArgs, modules: Result<(Arc<Registry>, Vec<&str>), RegisterError>) -> ExitCode {

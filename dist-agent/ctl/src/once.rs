@@ -190,13 +190,6 @@ mod tests {
     }
 
     #[test]
-    fn an_untrusted_certificate_gets_its_own_hint() {
-        let message = "no node answered: n1: io: invalid peer certificate: UnknownIssuer".to_owned();
-        let error = CtlError::NoNode { message, answered: false }.to_string();
-        assert!(error.contains("not trusted") && error.contains("--ca") && !error.contains("cluster up"), "{error}");
-    }
-
-    #[test]
     fn serials_rise_and_processes_of_one_moment_differ() {
         let at = Duration::from_millis;
         assert!(serial(at(5), u32::MAX) < serial(at(6), 0));

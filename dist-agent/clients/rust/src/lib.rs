@@ -679,8 +679,7 @@ fn outcome_of(error: ureq::Error) -> Outcome {
         ureq::Error::Io(error) => error.kind() != io::ErrorKind::ConnectionRefused,
         _ => true,
     };
-    let is_timeout = matches!(error, ureq::Error::Timeout(_));
-    Outcome::Lost { reason: if is_timeout { "timeout: no answer".to_owned() } else { error.to_string() }, was_sent }
+    Outcome::Lost { reason: https::describe(&error), was_sent }
 }
 
 /// Sleeps for `time`, or until `is_cancelled` returns `true`.
