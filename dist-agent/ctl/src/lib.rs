@@ -179,8 +179,8 @@ impl From<dist_agent_backup::Error> for CtlError {
 }
 
 /// The hint that is appended to the error if no node answered.
-const OTHER_NODES: &str = "; is the cluster up? If a certificate is not trusted, give it or its authority with --ca FILE. \
-                           Other nodes are asked by --http ADDRESS:PORT, which takes a comma-separated list";
+const OTHER_NODES: &str = "; is the cluster up? If a certificate is not trusted, give it or its authority with \
+                           --ca FILE. Other nodes are asked by --http ADDRESS:PORT, which takes a comma-separated list";
 
 /// Runs one command. `modules` has the modules of this program, and the names of those that show their states.
 pub fn run(args: &CtlArgs, modules: Result<(Arc<Registry>, Vec<&str>), RegisterError>) -> ExitCode {

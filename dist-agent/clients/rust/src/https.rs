@@ -45,16 +45,6 @@ pub fn certificates(pem: &str) -> Result<Vec<Certificate<'static>>, &'static str
     Ok(found.iter().map(|one| Certificate::from_der(one).to_owned()).collect())
 }
 
-/// Says why a request to a node got no answer.
-pub(crate) fn describe(error: &ureq::Error) -> String {
-    let cause = if let ureq::Error::Io(error) = error { error.get_ref() } else { None };
-    match (error, cause.and_then(|cause| cause.downcast_ref::<rustls::Error>())) {
-        (ureq::Error::Timeout(_), _) => "timeout: no answer".to_owned(),
-        (_, Some(cause @ rustls::Error::InvalidCertificate(_))) => format!("its certificate is not trusted ({cause})"),
-        _ => error.to_string(),
-    }
-}
-
 /// Returns a client for a server other than a node. It trusts only `roots`, or without them the public authorities.
 ///
 /// Each status counts as an answer. The client follows no redirect, because that could lead to a server without TLS, or

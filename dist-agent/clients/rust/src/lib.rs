@@ -679,7 +679,7 @@ fn outcome_of(error: ureq::Error) -> Outcome {
         ureq::Error::Io(error) => error.kind() != io::ErrorKind::ConnectionRefused,
         _ => true,
     };
-    Outcome::Lost { reason: https::describe(&error), was_sent }
+    Outcome::Lost { reason: losses::describe(&error), was_sent }
 }
 
 /// Sleeps for `time`, or until `is_cancelled` returns `true`.

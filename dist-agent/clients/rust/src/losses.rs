@@ -23,3 +23,15 @@ impl Losses {
         self.0.lock().map_or(Duration::MAX, |at| at.elapsed()).min(agent.config().max_idle_age())
     }
 }
+
+/// Says why a request to a node got no answer.
+pub(crate) fn describe(error: &ureq::Error) -> String {
+    #[cfg(feature = "https")]
+    if let ureq::Error::Io(error) = error
+        && let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>())
+        && matches!(cause, rustls::Error::InvalidCertificate(_))
+    {
+        return format!("its certificate is not trusted ({cause})");
+    }
+    if matches!(error, ureq::Error::Timeout(_)) { "timeout: no answer".to_owned() } else { error.to_string() }
+}

@@ -456,9 +456,10 @@ fn errors_and_debug_output_show_no_secret() {
     }
 }
 
+#[cfg(feature = "https")]
 #[test]
 fn an_untrusted_certificate_is_named_as_the_cause() {
     let cause = rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer);
-    let reason = crate::https::describe(&ureq::Error::Io(std::io::Error::other(cause)));
+    let reason = crate::losses::describe(&ureq::Error::Io(std::io::Error::other(cause)));
     assert!(reason.starts_with("its certificate is not trusted"), "{reason}");
 }
