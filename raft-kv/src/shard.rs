@@ -71,6 +71,7 @@ mod message;
 mod backup_messages;
 mod history_messages;
 mod search_messages;
+mod run_messages;
 mod moves;
 mod time_index;
 mod new_fields;
