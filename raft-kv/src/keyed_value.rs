@@ -16,6 +16,7 @@ use crate::rows::Rows;
 
 pub(crate) use self::default_size::is_default_size;
 pub use self::features::{Expiry, FurtherRows, History, Label, Recording, RemoteQueries, RequestRules, RowRole};
+pub use self::features::{FailsOnErr, Transactions};
 pub(crate) use self::features::{find_conflict, further_rows, recording};
 pub use self::older::{OlderForm, OlderForms};
 pub(crate) use self::result::{KeyOutcome, KeyResult, NextBytes};
@@ -196,6 +197,10 @@ pub trait KeyedValue: Wire + Clone {
     const REMOTE_QUERIES: &'static dyn RemoteQueries<Self> = &features::Plain;
     /// Changes how commands are admitted and remembered.
     const REQUESTS: &'static dyn RequestRules<Self> = &features::Plain;
+
+    /// Allows [`Keyspace::atomically`](crate::Keyspace::atomically), and says which replies are failures. If replies
+    /// have the type `Result`, set this to `Some(&FailsOnErr)`. It needs [`KeyedValue::RUNS_ON_LEADER`].
+    const TRANSACTIONS: Option<&'static dyn Transactions<Self>> = None;
 
     /// Whether the type is released together with this crate. Tests pin its formats, so nodes do not compare them.
     #[doc(hidden)]

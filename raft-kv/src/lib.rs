@@ -38,10 +38,11 @@ pub use crate::keyed_value::{
     Basis, Decided, Deciding, KeyedValue, Label, Next, OlderForm, OlderForms, Outcome, Spent,
 };
 pub use crate::keyed_value::{Expiry, FurtherRows, History, Recording, RemoteQueries, RequestRules, RowRole};
+pub use crate::keyed_value::{FailsOnErr, Transactions};
 pub use crate::kv::backup::error::BackupError;
 pub use crate::kv::checkpoint::Checkpoint;
 pub use crate::kv::client::Client;
-pub use crate::kv::keyspace::{Keyspace, PrefixCursor, PrefixWatchError};
+pub use crate::kv::keyspace::{AtomicError, Keyspace, PrefixCursor, PrefixWatchError, step};
 pub use crate::kv::{KeyspaceInfo, Kv, PutOutcome, ShardInfo};
 pub use crate::policy::{Policy, PolicyBuilder, PolicyError};
 pub use crate::routing::admission::Permit;
@@ -54,7 +55,9 @@ pub use {raft_fleet, rafted_value};
 
 /// The requests that the methods of a [`Keyspace`] return, and their replies. A request is sent when it is awaited.
 pub mod request {
-    pub use crate::kv::keyspace::{Change, IdempotencyKey, KeyChange, PrefixWatch, Subscription};
+    pub use crate::kv::keyspace::{
+        AtomicRequest, AtomicStep, Change, IdempotencyKey, KeyChange, PrefixWatch, Subscription,
+    };
     pub use crate::kv::keyspace::{CommandRequest, Page, QueryRequest, Scan, ScanCursor, Watch, WatchedKey};
     pub use crate::routing::request::Request;
     pub use crate::shard::VersionedReply;
@@ -64,7 +67,7 @@ pub mod request {
 pub mod limits {
     pub use crate::error::{MAX_CLIENT_BYTES, MAX_KEY_BYTES, MAX_NAME_BYTES, MAX_REQUEST_NAME_BYTES};
     pub use crate::keyspaces::MAX_KEYSPACES;
-    pub use crate::kv::keyspace::MAX_WATCHED_KEYS;
+    pub use crate::kv::keyspace::{MAX_STEPS, MAX_WATCHED_KEYS};
     pub use crate::policy::MAX_SHARDS;
     pub use crate::routing::request::DEFAULT_TIMEOUT;
     pub use crate::rows::{MAX_ROW_BYTES, MAX_ROW_KEY_BYTES};

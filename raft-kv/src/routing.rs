@@ -5,6 +5,7 @@
 
 pub(crate) mod table_updates;
 pub(crate) mod fleet_groups;
+pub(crate) mod transactions;
 pub(crate) mod dispatcher;
 pub(crate) mod admission;
 pub(crate) mod request;

@@ -35,6 +35,7 @@ mod prefetching;
 mod pieces;
 mod splitting;
 mod decisions;
+mod transactions;
 mod importing;
 mod running;
 mod timeouts;
@@ -58,6 +59,7 @@ mod schema_upgrade;
 mod copying;
 mod histories;
 mod indexes;
+mod locks;
 mod row_store;
 mod parking;
 mod cells;
@@ -71,6 +73,7 @@ mod message;
 mod backup_messages;
 mod history_messages;
 mod search_messages;
+mod transaction_messages;
 mod run_messages;
 mod moves;
 mod time_index;
@@ -97,6 +100,7 @@ use self::histories::Histories;
 use self::indexes::Indexes;
 use self::journal::Journal;
 use self::load::QueryLoads;
+use self::locks::Locks;
 pub(crate) use self::moves::Moved;
 use self::moves::{Moves, Tracker};
 use self::parking::{KeyReader, Parker, Parking};
@@ -107,6 +111,7 @@ use self::requests::{ReceiptRows, RequestWriter};
 use self::row_store::RowStore;
 use self::rules::SHARED_ENTRIES_SINCE;
 use self::size_check::SizeCheck;
+use self::transactions::Transacting;
 use crate::forms::{FORMAT, SHARD};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
@@ -118,6 +123,7 @@ pub(crate) use self::checkpoints::MAX_PAUSE;
 pub(crate) use self::commit::KeyTransition;
 pub use self::history_messages::{HistoryAnswer, HistoryQuery, KeepHistory};
 pub use self::indexes::IndexReader;
+pub(crate) use self::locks::Overdue;
 pub use self::message::{
     Accounts, CheckpointQuery, CheckpointRead, Chunk, Fragment, MAX_KEYS_PER_REQUEST, Once, Precondition, PrefixScan,
     Refused, Remembered, Removed, Run, Scanned, ShardAnswer, ShardCommand, ShardQuery, ShardReply, ShardStats,
@@ -139,6 +145,10 @@ pub(crate) use self::saved_types::check_saved_types;
 pub(crate) use self::search_messages::{EntryPage, IndexAnswer, IndexQuery, KeySet};
 pub use self::search_messages::{GroupProgress, Hit, IndexedKey, IndexedKeys, KeyAnswer, Search};
 pub use self::tally::{KeyCount, Tally};
+pub(crate) use self::transaction_messages::{
+    Attempt, Failure, Hop, HopEnd, HopStep, Hopped, Read, Settle, Settled, Unlock, WaitsFor,
+};
+pub(crate) use self::transactions::StepRan;
 pub(crate) use self::version::reads_schema;
 pub use self::version::written_version;
 pub(crate) use self::version::{has_format, in_users_versions};
@@ -269,6 +279,7 @@ impl<K: KeyedValue> Value for Shard<K> {
             | ShardCommand::ForgetClient { .. }
             | ShardCommand::RestoreRequests(_)
             | ShardCommand::Import(_)
+            | ShardCommand::Hop(_)
                 if is_paused =>
             {
                 Err(Moved::WAIT)
@@ -289,6 +300,10 @@ impl<K: KeyedValue> Value for Shard<K> {
             ShardCommand::SetTerms(keys) => Ok(ShardReply::TermsSet(self.set_terms(now, keys))),
             ShardCommand::Take(step) => Ok(ShardReply::Taken(self.take(context, step))),
             ShardCommand::Install(chunk) => Ok(ShardReply::Taken(self.install(context, chunk))),
+            ShardCommand::Hop(hop) => Transacting { shard: self, context }.hop(*hop),
+            ShardCommand::Settle(settle) => Transacting { shard: self, context }.settle(*settle),
+            // A copy with a lock could have half a transaction.
+            ShardCommand::Pause { .. } if self.locks_and_verdicts().0 > 0 => Ok(ShardReply::Paused(None)),
             ShardCommand::Pause { id } => {
                 let keys = KeyReader { cells: &self.cells, table: self.rows.table(), moves: &self.moves };
                 self.checkpoints.pause(id, now, &keys, &self.receipts, self.last_version);
@@ -346,7 +361,8 @@ impl<K: KeyedValue> Value for Shard<K> {
     fn may_be_large(command: &Self::Command) -> bool {
         match command {
             ShardCommand::Run(run) => K::may_be_large(&run.command),
-            ShardCommand::Import(_) | ShardCommand::SetTerms(_) => true,
+            ShardCommand::Hop(hop) => hop.steps.iter().any(|step| K::may_be_large(&step.command)),
+            ShardCommand::Import(_) | ShardCommand::SetTerms(_) | ShardCommand::Settle(_) => true,
             ShardCommand::Install(chunk) => chunk.is_block() || matches!(chunk.from, Cursor::Rows(_)),
             _ => false,
         }
@@ -383,6 +399,16 @@ impl<K: KeyedValue> Shard<K> {
         let bytes = bytes.saturating_add(self.receipts.bytes() + self.histories.bytes() + self.indexes.bytes());
         let (phase, noted) = (self.moves.ownership().phase().clone(), self.moves.changed().len() as u64);
         ShardStats { keys, bytes, load: self.load, phase, noted }
+    }
+
+    /// Returns the number of locks and of verdicts that transactions have in the served range.
+    pub fn locks_and_verdicts(&self) -> (usize, usize) {
+        self.served().map(|served| Locks::of(&self.rows).count(served)).unwrap_or_default()
+    }
+
+    /// Returns the transactions that the shard's leader must finish at `now`.
+    pub(crate) fn overdue(&self, now: LogTime) -> Vec<Overdue> {
+        self.served().map(|served| Locks::of(&self.rows).overdue(served, now)).unwrap_or_default()
     }
 
     pub(crate) fn has_checkpoints(&self) -> bool {

@@ -1,7 +1,7 @@
 //! Runs the timeouts of values in all shards that this node leads. A value can have a deadline, and its timeout is
 //! *due* once that deadline has passed. The ticker checks the shards at regular times, called *ticks*. It proposes a
 //! log entry only in shards that have a due timeout. So a shard without deadlines writes nothing, and the ticker wakes
-//! a hibernating (idle) group only when one of its timeouts is due.
+//! a hibernating (idle) group only when one of its timeouts is due. It also finishes overdue transactions.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -81,11 +81,16 @@ impl Ticker {
         for led in self.fleet.led_groups() {
             let is_draft = drafts.iter().any(|id| ShardId::of_group(&led.name).is_some_and(|own| own.keyspace == *id));
             let Some(keyed) = self.types.of_group(&led.type_name) else { continue };
-            let timeouts =
-                being_read.read(&led.name, || keyed.timeouts(&self.fleet, &led.name, is_draft, &self.types.hold));
-            if let Some(timeouts) = timeouts.flatten() {
+            let work = being_read.read(&led.name, || {
+                let timeouts = keyed.timeouts(&self.fleet, &led.name, is_draft, &self.types.hold);
+                (timeouts, keyed.recovery(&self.fleet, &led.name, &self.dispatcher))
+            });
+            let (timeouts, recovery) = work.unwrap_or_default();
+            // A tick may wait for a lock, so the recovery has a name of its own.
+            let recovery = recovery.map(|recovery| (format!("{} locks", led.name), recovery));
+            for job in timeouts.map(|timeouts| (led.name, timeouts)).into_iter().chain(recovery) {
                 // This fails only if the ticker has ended.
-                let _ = found.send((led.name, timeouts));
+                let _ = found.send(job);
             }
         }
     }

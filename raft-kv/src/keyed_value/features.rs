@@ -185,6 +185,23 @@ pub trait RequestRules<K: KeyedValue> {
     }
 }
 
+/// Lets the commands of several keys commit together. Set [`KeyedValue::TRANSACTIONS`]. The trait has no default,
+/// because a failure that counted as a success would commit the other steps.
+pub trait Transactions<K: KeyedValue> {
+    /// Whether a step with this reply lets its transaction commit. An [`Outcome::refuse`] always fails.
+    fn has_succeeded(&self, reply: &K::Reply) -> bool;
+}
+
+/// The [`Transactions`] of a type whose reply is a `Result`: each `Err` fails its transaction.
+#[derive(Debug, Clone, Copy)]
+pub struct FailsOnErr;
+
+impl<K: KeyedValue<Reply = Result<T, E>>, T, E> Transactions<K> for FailsOnErr {
+    fn has_succeeded(&self, reply: &Result<T, E>) -> bool {
+        reply.is_ok()
+    }
+}
+
 /// The features of a type that sets none.
 pub(super) struct Plain;
 
@@ -207,6 +224,9 @@ pub(crate) fn find_conflict<K: KeyedValue>() -> Option<&'static str> {
             "runs on the leader, whose results cannot hold the changes of `RECORDING` or `FURTHER_ROWS`: set \
              `RUNS_ON_LEADER` to `false`, or use `HISTORY` and `rows` instead",
         );
+    }
+    if K::TRANSACTIONS.is_some() && !K::RUNS_ON_LEADER {
+        return Some("has `TRANSACTIONS`, whose steps run on the leader: set `RUNS_ON_LEADER` to `true`");
     }
     // A command that removes an expired value would reject its own result. A rejected command must change nothing.
     ((K::RUNS_ON_LEADER || K::DECIDES) && K::EXPIRY.is_some()).then_some(

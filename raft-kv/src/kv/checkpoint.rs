@@ -8,6 +8,9 @@
 //! there is a moment at which all shards are paused, and all copies show the keys at that moment. This does not depend
 //! on clocks.
 //!
+//! A shard with a lock refuses to pause, so no checkpoint has half a transaction. The next attempt then first delays
+//! new transactions across shards.
+//!
 //! The command that resumes a shard has a second use: `Kv::switch_format` sends it to finish an upgrade.
 
 use std::sync::Arc;
@@ -43,6 +46,7 @@ const MAX_ATTEMPTS: u32 = 5;
 /// After a failed attempt, the shards run undisturbed for `REST_FACTOR * duration of the attempt + MIN_REST`.
 const REST_FACTOR: u32 = 3;
 const MIN_REST: Duration = Duration::from_millis(100);
+const UNLOCK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// An id that no checkpoint has, except with a probability of 2^-64.
 const NO_CHECKPOINT: u64 = 0;
 
@@ -118,12 +122,15 @@ impl Kv {
     ) -> Request<Option<Taken<T>>> {
         let kv = self.clone();
         Request::new(DEFAULT_TIMEOUT, async move |limit| {
-            for _ in 0..MAX_ATTEMPTS {
+            for attempt in 0..MAX_ATTEMPTS {
                 let before = kv.serving_shards(&which, limit).await?;
                 // First check that every shard has a leader. Otherwise one leaderless shard would keep all other shards
                 // paused for `PAUSE_TIMEOUT`.
                 let stats = to_each(&before, |groups, group| groups.stats(group, limit.left())).await;
                 stats.into_iter().flatten().try_for_each(|stats| stats.map(drop))?;
+                if attempt > 0 {
+                    wait_for_unlocks(&before, TimeLimit::new(PAUSE_TIMEOUT.min(limit.left()))).await;
+                }
                 let (began, node, read) = (Instant::now(), kv.clone(), read.clone());
                 let known: Vec<u64> = before.iter().map(|shards| shards.route.id).collect();
                 // Use a task, so that the shards resume even if the caller drops this future.
@@ -247,6 +254,15 @@ impl Kv {
         static TAKEN: AtomicU64 = AtomicU64::new(0);
         let (process, number) = (self.fleet.endpoint().instance(), TAKEN.fetch_add(1, Ordering::Relaxed));
         fingerprint(format!("{} {process} {number}", self.fleet.name()).as_bytes())
+    }
+}
+
+/// Delays new transactions across shards, and waits until the running ones have ended.
+async fn wait_for_unlocks(all: &[Shards], limit: TimeLimit) {
+    while !limit.is_over()
+        && to_each(all, |groups, group| groups.hold_back(group, limit.left())).await.concat().contains(&true)
+    {
+        limit.pause(UNLOCK_POLL_INTERVAL).await;
     }
 }
 

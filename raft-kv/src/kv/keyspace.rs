@@ -1,5 +1,6 @@
 //! A keyspace: commands and queries by key, lists, bulk removal and counts.
 
+mod atomic;
 mod restoring;
 mod at_checkpoint;
 mod histories;
@@ -8,6 +9,7 @@ mod searching;
 mod many;
 mod watch;
 mod watch_prefix;
+mod reading;
 mod subscription;
 mod sorted;
 
@@ -20,6 +22,7 @@ use futures_util::stream::{self, StreamExt};
 use rafted_value::error::NotHappened;
 use rafted_value::{CommandError, Wire, awaited, encode_to_vec};
 
+pub use self::atomic::{AtomicError, AtomicRequest, AtomicStep, MAX_STEPS, step};
 pub use self::idempotency_key::IdempotencyKey;
 pub use self::many::{PrefixCursor, Scan, ScanCursor};
 use self::sorted::Sorted;
@@ -33,7 +36,7 @@ use crate::routing::dispatcher::{Dispatcher, MIN_TIME_FOR_RETRY, Reading, Target
 use crate::routing::request::{DEFAULT_TIMEOUT, Request, TimeLimit};
 use crate::shard::{
     KEPT_FOR, MAX_KEPT_FOR, MAX_KEYS_PER_REQUEST, MIN_KEPT_FOR, Once, Position, Precondition, Refused, Run, Shard,
-    ShardAnswer, ShardCommand, ShardQuery, ShardReply, VersionedReply, in_users_versions,
+    ShardAnswer, ShardCommand, ShardQuery, ShardReply, VersionedReply, WaitsFor, in_users_versions,
 };
 
 pub use self::searching::Hits;
@@ -332,6 +335,10 @@ impl<K: KeyedValue> Keyspace<K> {
                     removal.count += removed.count;
                     removal.range = Some(removed.range);
                     if removed.more {
+                        if removed.count == 0 {
+                            // Only locked keys are left.
+                            limit.pause(RETRY_PAUSE).await;
+                        }
                         continue;
                     }
                 }
@@ -374,13 +381,7 @@ impl<K: KeyedValue> CheckedRun<K> {
         check_key(&run.key)?;
         let once = run.once.take();
         if let Some(once) = &once {
-            check_client(once.own_client())?;
-            if !(MIN_KEPT_FOR..=MAX_KEPT_FOR).contains(&keep) {
-                let allowed = format!("{MIN_KEPT_FOR:?} to {MAX_KEPT_FOR:?} are allowed");
-                let reason = format!("a request cannot be remembered for {keep:?}: only {allowed}");
-                return Err(malformed(reason));
-            }
-            run.once = Some(once.clone().kept_for(keep));
+            run.once = Some(remembered_for(once.clone(), keep)?);
         }
         Ok(Self { command: ShardCommand::Run(run), once })
     }
@@ -389,6 +390,17 @@ impl<K: KeyedValue> CheckedRun<K> {
         check_key(&run.key)?;
         Ok(Self { command: ShardCommand::Run(Run { once: Some(once), ..run }), once: None })
     }
+}
+
+/// Checks the name of a request, and adds the time for which the key must remember it.
+fn remembered_for(once: Once, keep: Duration) -> Result<Once, KvError> {
+    check_client(once.own_client())?;
+    if !(MIN_KEPT_FOR..=MAX_KEPT_FOR).contains(&keep) {
+        let allowed = format!("{MIN_KEPT_FOR:?} to {MAX_KEPT_FOR:?} are allowed");
+        let reason = format!("a request cannot be remembered for {keep:?}: only {allowed}");
+        return Err(malformed(reason));
+    }
+    Ok(once.kept_for(keep))
 }
 
 /// Adds an answer that covers `range`, and removes the earlier answers that overlap it. Two answers overlap if shards
@@ -538,14 +550,13 @@ impl<K: KeyedValue> QueryRequest<K> {
     pub async fn versioned(self) -> Result<(K::Answer, u64), KvError> {
         let Self { keyspace, key, query, max_age, timeout } = self;
         check_key(&key)?;
-        let query = ShardQuery::Get { key: key.clone(), query };
-        let read = unpack! {
-            ShardAnswer::Got { answer, version } => Some((answer, version)),
-            ShardAnswer::NotFound => None,
+        let (reading, waits_for) = if max_age.is_zero() {
+            (Reading::Latest, WaitsFor::Any)
+        } else {
+            (Reading::MaxAge(max_age), WaitsFor::Nothing)
         };
-        let (target, limit) = (keyspace.target(&key), TimeLimit::new(timeout));
-        let reading = if max_age.is_zero() { Reading::Latest } else { Reading::MaxAge(max_age) };
-        let (found, _) = keyspace.dispatcher.query_by::<Shard<K>, _>(target, &query, reading, limit, read).await?;
+        let query = keyspace.query_of(&key, query, waits_for);
+        let (found, _) = keyspace.get(&key, &query, reading, TimeLimit::new(timeout)).await?;
         found.ok_or_else(|| KvError::KeyNotFound { keyspace: keyspace.name.to_string(), key })
     }
 

@@ -226,6 +226,11 @@ impl Dispatcher {
         self.groups.forms()
     }
 
+    /// Returns the wall-clock time, and a number that no other call returns in any process.
+    pub(crate) async fn unique_id(&self, limit: TimeLimit) -> Result<(LogTime, u128), NotHappened> {
+        Ok((self.groups.now(), self.open_serial(KEYSPACES_GROUP, limit).await?.id().number()))
+    }
+
     fn groups_of<V: Value>(&self) -> &dyn Groups {
         self.groups.typed(TypeId::of::<V>(), GroupClient::typed::<V>)
     }

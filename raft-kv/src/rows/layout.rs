@@ -10,6 +10,7 @@
 //!   history:  6, 7 and 20: see `history/layout.rs`
 //!   erasures: 8 | the rest of the prefix of a history           -->  the next row to erase
 //!   indexes:  10, 11 and 12: see `index/layout.rs`
+//!   locks:    21 and 22: see `shard/locks.rs`
 //! ```
 //!
 //! One index is sorted by time instead. A move does not copy it, because the target derives it from the rows.
@@ -45,10 +46,12 @@ pub(crate) enum Space {
     History = 6,
     Erasures = 8,
     Terms = 10,
+    Locks = 21,
+    Verdicts = 22,
 }
 
 impl Space {
-    pub(crate) const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 10] = [
         Self::Rows,
         Self::Garbage,
         Self::Staged,
@@ -57,6 +60,8 @@ impl Space {
         Self::History,
         Self::Erasures,
         Self::Terms,
+        Self::Locks,
+        Self::Verdicts,
     ];
 
     /// Returns the start and the end of the keys that belong to these hashes.

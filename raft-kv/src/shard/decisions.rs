@@ -22,6 +22,8 @@
 //! A tick takes the earliest due keys. If a group keeps it from reaching all of them, that group *rests*: the
 //! next tick takes the keys of other groups. So one group's backlog of timeouts does not delay the others.
 
+mod hops;
+
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -31,6 +33,7 @@ use std::time::Duration;
 use checked_locks::Mutex;
 use rafted_value::{Candidate, Decider, Decision, Late, MAX_DECIDED_BYTES, Round, Table, encode_to_vec};
 
+use self::hops::Contention;
 use super::Shard;
 use super::backup_messages::{Entry, Import};
 use super::keys::Record;
@@ -78,6 +81,8 @@ struct DueTimeouts<K: KeyedValue> {
     more: bool,
     /// The group that has kept the tick from reaching further keys.
     blocking_group: Option<String>,
+    /// Whether a due key was left out, because it is locked or about to be.
+    has_locked: bool,
 }
 
 /// The command at one place of a round, and the table on which its decisions are based.
@@ -91,6 +96,7 @@ struct Turn<'a, K: KeyedValue> {
     remembered_for: Option<Duration>,
     table: &'a Table,
     spent: &'a Spent,
+    contention: &'a Contention,
 }
 
 impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
@@ -100,6 +106,7 @@ impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
             round.hand_over();
         }
         let overtime = self.0.lock().overtime(round.number(), round.monotonic());
+        let contention = Contention::read(round, &commands);
         let (mut loaded_bytes, mut result_bytes, spent) = (0, 0, Spent::new(overtime));
         for (Candidate { place, id, command, .. }, found) in commands.into_iter().zip(applied) {
             let turn = Turn {
@@ -111,16 +118,18 @@ impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
                 remembered_for: None,
                 table: &table,
                 spent: &spent,
+                contention: &contention,
             };
             let is_parked = matches!(found, Found::MaybeParked);
             // Unknown commands and new owners could give a key the version that a rejected result has predicted.
             let must_wait = || !round.is_current() || self.0.lock().last_step > round.ended();
             let decision = match command {
-                ShardCommand::Run(_) | ShardCommand::Tick { .. }
+                ShardCommand::Run(_) | ShardCommand::Tick { .. } | ShardCommand::Hop(_) | ShardCommand::Settle(_)
                     if K::RUNS_ON_LEADER && (result_bytes > MAX_RESULT_BYTES || must_wait()) =>
                 {
                     Ok(Decision::Later)
                 }
+                ShardCommand::Run(run) if contention.is_locked(&run.key) => Ok(turn.wait_at_lock(run.key)),
                 ShardCommand::Run(_) if is_parked && loaded_bytes > MAX_LOADED_BYTES => Ok(Decision::Later),
                 ShardCommand::Run(run) => {
                     let applied = found.load(&table, &run.key);
@@ -130,9 +139,14 @@ impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
                 }
                 ShardCommand::Tick { limit } => turn.decide_timeouts(limit),
                 ShardCommand::Import(page) => turn.decide_import(&page),
+                ShardCommand::Hop(hop) if K::RUNS_ON_LEADER => turn.decide_hop(*hop),
+                ShardCommand::Settle(settle) if K::RUNS_ON_LEADER => Ok(turn.decide_settle(*settle)),
+                ShardCommand::Pause { .. } => {
+                    self.0.lock().holds_back_until = Duration::ZERO;
+                    Ok(Decision::Unchanged)
+                }
                 // These commands change no value.
                 ShardCommand::ForgetClient { .. }
-                | ShardCommand::Pause { .. }
                 | ShardCommand::Resume { .. }
                 | ShardCommand::RestoreRequests(_)
                 | ShardCommand::IndexGroup(_)
@@ -175,8 +189,12 @@ fn begin_round<K: KeyedValue>(
     plan.forget_ended(round.ended());
     plan.calls.forget_late(round.monotonic(), |id| commands.iter().any(|candidate| candidate.id == id));
     for candidate in commands {
-        if let (Some(rejected_in), ShardCommand::Run(run)) = (candidate.rejected_in, &candidate.command) {
-            plan.forget_rejected(&run.key, rejected_in);
+        match (candidate.rejected_in, &candidate.command) {
+            (Some(round), ShardCommand::Run(run)) => plan.forget_rejected(&run.key, round),
+            (Some(round), ShardCommand::Hop(hop)) => {
+                hop.steps.iter().for_each(|it| plan.forget_rejected(&it.key, round))
+            }
+            _ => {}
         }
     }
     if K::RUNS_ON_LEADER {
@@ -246,7 +264,11 @@ impl<K: KeyedValue> Turn<'_, K> {
             resting.clear();
             due = self.decide_due(limit, &resting)?;
         }
-        let DueTimeouts { keys, results, more, blocking_group } = due;
+        let DueTimeouts { keys, results, more, blocking_group, has_locked } = due;
+        if has_locked && results.is_empty() && !more {
+            // Wait like a command. Otherwise the ticks could miss each short gap between a busy key's locks.
+            return Ok(Decision::Later);
+        }
         if K::RUNS_ON_LEADER {
             return Ok(self.results(results, more));
         }
@@ -270,7 +292,7 @@ impl<K: KeyedValue> Turn<'_, K> {
         let (mut keys, mut bytes, mut has_late) = (Vec::with_capacity(due.len()), 0, false);
         let (decide, mut results) =
             (if K::RUNS_ON_LEADER { results::of_timeout::<K> } else { K::decide_timeout }, Vec::new());
-        let (mut last_key, mut is_blocked) = (String::new(), false);
+        let (mut last_key, mut is_blocked, mut has_locked) = (String::new(), false, false);
         for (found, key) in due {
             // Add no more timeouts once the size or time limit is reached. Also stop after a late result has been used,
             // because that result now exists only in the command that is being built here. If the next key's decision
@@ -279,6 +301,10 @@ impl<K: KeyedValue> Turn<'_, K> {
             if has_late || bytes >= MAX_TIMEOUT_BYTES || passed > MAX_TIMEOUT_TIME {
                 (more, is_blocked) = (true, bytes < MAX_TIMEOUT_BYTES);
                 break;
+            }
+            if K::RUNS_ON_LEADER && (self.contention.is_locked(&key) || self.plan.lock().is_unknown(&key)) {
+                (has_locked, stuck) = (true, stuck + 1);
+                continue;
             }
             let Some(record) = found.load(&table, &key) else { continue };
             has_late = self.plan.lock().calls.has_late(&key);
@@ -307,7 +333,7 @@ impl<K: KeyedValue> Turn<'_, K> {
             self.plan.lock().stuck_timeouts = if more { stuck } else { 0 };
         }
         let blocking_group = K::group(&last_key).filter(|_| more && is_blocked).map(str::to_owned);
-        Ok(DueTimeouts { keys, results, more, blocking_group })
+        Ok(DueTimeouts { keys, results, more, blocking_group, has_locked })
     }
 
     /// Runs `decide` for a key, unless it has a late result, and records the result in the plan.

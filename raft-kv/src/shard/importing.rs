@@ -8,6 +8,7 @@ use rafted_value::{Context, encode_to_vec};
 use super::Shard;
 use super::backup_messages::{Entry, Import, Imported};
 use super::commit::Change;
+use super::locks::Locks;
 use super::message::{Reply, ShardCommand, ShardReply, StagedRows};
 use super::moves::Moved;
 use super::results::read_value;
@@ -58,6 +59,9 @@ impl<K: KeyedValue> Importer<'_, K> {
             self.done.failed.push("an entry cannot be parsed".to_owned());
             return Ok(());
         };
+        if Locks::of(&self.shard.rows).has(key) {
+            return Err(Moved::WAIT);
+        }
         let keys_before = self.shard.cells.totals().0;
         let value = match entry {
             Entry::Request => {

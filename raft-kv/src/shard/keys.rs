@@ -91,6 +91,13 @@ impl<K: KeyedValue> Record<K> {
         Self { value, version, size, stored: Stored::Unknown, heap: HeapSize::default() }
     }
 
+    /// Calls the functions of a value that run when it is stored, so that their panics come before any change.
+    pub(super) fn tried(key: &str, value: K) -> K {
+        let record = Self::new(key, value, 0);
+        let _ = (record.value.deadline(), record.value.has_work(), record.sizes(), record.label(), K::account(key));
+        record.value
+    }
+
     /// The size of the key and its value, as far as this replica has measured it.
     pub(super) fn bytes(&self) -> u64 {
         self.size.saturating_add(self.heap.bytes())

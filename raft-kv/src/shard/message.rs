@@ -18,6 +18,7 @@ use super::history_messages::{HistoryAnswer, HistoryQuery, KeepHistory};
 use super::moves::{Cursor, Destination, Moved, Phase, Step, StepRefused};
 pub use super::run_messages::{Once, Precondition, Run};
 use super::search_messages::{IndexAnswer, IndexQuery, KeyAnswer};
+use super::transaction_messages::{Hop, Hopped, Read, Settle, Settled};
 use crate::envelope::Uncut;
 use crate::hash::{HashRange, KeyHash};
 use crate::index::{IndexGroup, KeyTerms};
@@ -92,6 +93,10 @@ rafted_value::messages! {
         IndexGroup(Box<IndexGroup>),
         /// Stores the terms of those keys whose values are unchanged.
         SetTerms(Vec<KeyTerms>),
+        /// Runs steps of a transaction (`transactions.rs`). This command and the next need forms 7.
+        Hop(Box<Hop<C>>),
+        /// Ends transactions.
+        Settle(Box<Settle>),
     }
 
     /// The arguments of [`ShardCommand::StageRows`].
@@ -182,7 +187,7 @@ rafted_value::messages! {
         Taken(Result<StepTaken, StepRefused>),
         /// The result of `ForgetClient`: whether the client was known and is now forgotten.
         Forgot(bool),
-        /// The result of `Pause`: the hash range that the shard serves, if any.
+        /// The result of `Pause`: the hash range that the shard serves. A shard with a lock has none, and does not pause.
         Paused(Option<HashRange>),
         /// The result of `Resume`: whether the shard still had the checkpoint.
         Resumed(bool),
@@ -198,6 +203,10 @@ rafted_value::messages! {
         IndexedGroup(bool),
         /// The result of `SetTerms`: the number of keys whose terms were stored.
         TermsSet(u32),
+        /// The result of `Hop`.
+        Hopped(Box<Hopped<R>>),
+        /// The result of `Settle`.
+        Settled(Box<Settled>),
     }
 
     /// The reply to a command, and the version of the value after the command.
@@ -340,6 +349,8 @@ rafted_value::messages! {
         History(Box<HistoryQuery>),
         /// A query about indexes. Only programs that can read version 5 of the data formats support it.
         Index(Box<IndexQuery>),
+        /// Like [`ShardQuery::Get`], but the answer may be [`ShardAnswer::Locked`]. This query needs forms 7.
+        Read(Box<Read<Q>>),
     }
 
     /// The answer of a shard to a query.
@@ -416,6 +427,8 @@ rafted_value::messages! {
         Index(Box<IndexAnswer>),
         /// The answer to a scan of versions.
         VersionPage(Box<VersionPage>),
+        /// The attempt of a transaction whose lock the [`ShardQuery::Read`] must wait for.
+        Locked(Box<u128>),
     }
 
     /// The position at which a page of saved requests begins.

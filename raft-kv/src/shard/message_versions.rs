@@ -22,13 +22,14 @@ envelope! {
         Run(0), Tick(limit), RemovePrefix(prefix, limit), Take(0), Install(0), ForgetClient(key, client, after),
         Timeouts(keys, more), Pause(id), Resume(id, keep_ms), StageRows(0), RestoreRequests(0), KeepHistory(0),
         Import(0), IndexGroup(0), SetTerms(0),
+        Hop(0), Settle(0),
     }
 }
 
 envelope! {
     enum ShardReply<R> {
         Ran(0), Refused(0), Moved(wait, to), Ticked(0), Removed(0), Taken(0), Forgot(0), Paused(0), Resumed(0),
-        Staged(), RestoredRequests(0), KeepsHistory(0), Imported(0), IndexedGroup(0), TermsSet(0),
+        Staged(), RestoredRequests(0), KeepsHistory(0), Imported(0), IndexedGroup(0), TermsSet(0), Hopped(0), Settled(0),
     }
 }
 
@@ -37,7 +38,7 @@ envelope! {
         Get(key, query), List(prefix, after, limit), Accounts(), Stats(), Export(workflow, round, chunk, from),
         Scan(range, after, limit, query as Encoded<Q>), ScanWithDeadlines(range, after, limit, query as Encoded<Q>),
         Room(key, once), ScanPrefix(0 as Encoded<Q>), AtCheckpoint(0 as Encoded<Q>), ChangesSince(0), Follow(0),
-        Versions(0), SavedRequests(0), Weigh(0), History(0), Index(0 as Encoded<Q>),
+        Versions(0), SavedRequests(0), Weigh(0), History(0), Index(0 as Encoded<Q>), Read(0),
     }
 }
 
@@ -46,7 +47,7 @@ envelope! {
         Got(answer, version), NotFound(), Moved(wait, to), Keys(range, keys, more), Accounts(0), Stats(0), Exported(0),
         NotExported(0), Scanned(0), Unreadable(0), ScannedWithDeadlines(0), Room(wait_ms), PrefixPage(0 as Encoded<A>),
         Remembered(0), ChangedCells(0), Unchanged(), Journal(0), Versions(0), SavedRequests(0), Weighed(0), History(0),
-        Saved(0), Index(0 as Encoded<A>), VersionPage(0 as Encoded<A>),
+        Saved(0), Index(0 as Encoded<A>), VersionPage(0 as Encoded<A>), Locked(0),
     }
 }
 

@@ -37,6 +37,8 @@ pub(super) struct Plan<K: KeyedValue> {
     pub(super) resting_groups: BTreeSet<String>,
     /// Whether a slow call has requested another leader after the end of its round. The next round passes that on.
     pub(super) has_late_hand_over: bool,
+    /// The monotonic time until which new transactions across shards wait, so that a checkpoint finds no lock.
+    pub(super) holds_back_until: Duration,
     /// A copy of the rules for histories, with the term and the last ended round at the time of the copy.
     rules: HistoryRules,
     rules_read_after: Option<(u64, u64)>,
@@ -44,7 +46,11 @@ pub(super) struct Plan<K: KeyedValue> {
     continued: (u64, Option<Duration>),
 }
 
+/// The plan for one key before a decision that may be taken back.
+pub(super) struct Saved<K>(Box<str>, Option<PlannedKey<K>>);
+
 /// A key with pending commands.
+#[derive(Clone)]
 struct PlannedKey<K> {
     /// The round of the key's last pending command.
     last: u64,
@@ -54,6 +60,7 @@ struct PlannedKey<K> {
 }
 
 /// The value of a key after all its pending commands are applied.
+#[derive(Clone)]
 enum Expected<K> {
     Predicted(Prediction<K>),
     /// The pending commands were based on a wrong prediction, so they will be rejected. The key therefore keeps its
@@ -147,6 +154,7 @@ impl<K: KeyedValue> Plan<K> {
             stuck_timeouts: 0,
             resting_groups: BTreeSet::new(),
             has_late_hand_over: false,
+            holds_back_until: Duration::ZERO,
             rules,
             rules_read_after: None,
             continued: (0, None),
@@ -175,6 +183,29 @@ impl<K: KeyedValue> Plan<K> {
             && matches!(&planned.expected, Expected::Predicted(prediction) if prediction.since <= round)
         {
             planned.expected = Expected::Applied;
+        }
+    }
+
+    /// Makes a key's commands wait until this round has ended.
+    pub(super) fn set_unknown(&mut self, key: &str, round: u64, id: u128) {
+        self.keys.insert(key.into(), PlannedKey { last: round, id, expected: Expected::Unknown });
+    }
+
+    pub(super) fn is_unknown(&self, key: &str) -> bool {
+        self.keys.get(key).is_some_and(|planned| matches!(planned.expected, Expected::Unknown))
+    }
+
+    pub(super) fn save(&self, key: &str) -> Saved<K> {
+        Saved(key.into(), self.keys.get(key).cloned())
+    }
+
+    /// Takes back the decisions on these keys since they were saved.
+    pub(super) fn restore(&mut self, saved: impl IntoIterator<Item = Saved<K>>) {
+        for Saved(key, planned) in saved {
+            match planned {
+                Some(planned) => self.keys.insert(key, planned),
+                None => self.keys.remove(&key),
+            };
         }
     }
 

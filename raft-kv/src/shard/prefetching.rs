@@ -30,6 +30,7 @@ impl<K: KeyedValue> Prefetcher<'_, K> {
                 let request = once.and_then(|once| self.fetch_request(&key, once, now));
                 self.fetch_key(key).into_iter().chain(request).collect()
             }
+            ShardCommand::Hop(hop) => hop.steps.into_iter().filter_map(|step| self.fetch_key(step.key)).collect(),
             ShardCommand::Tick { limit } => {
                 let (due, _) = due_keys(&self.keys, now, (0, &Default::default()), limit);
                 due.into_iter().filter_map(|due| self.fetch_key(due.key)).collect()

@@ -7,6 +7,7 @@ use super::copying::{Export, NotExported};
 use super::erasing::{first_kept_entry, is_being_erased};
 use super::histories::{Histories, changed_keys, usage};
 use super::history_messages::{HistoryAnswer, HistoryQuery};
+use super::locks::Locks;
 use super::message::{Answer, CheckpointQuery, ShardAnswer, ShardQuery, ShardStats, clamp_limit};
 use super::moves::{Moved, Moves};
 use super::parking::{Found, KeyReader};
@@ -16,6 +17,7 @@ use super::row_store::RowStore;
 use super::scanning::ScanPage;
 use super::search_messages::{IndexQuery, KeySet};
 use super::searching::answer_index;
+use super::transaction_messages::WaitsFor;
 use crate::hash::KeyHash;
 use crate::history::time_of_version;
 use crate::keyed_value::{KeyedValue, recording};
@@ -28,7 +30,12 @@ impl<K: KeyedValue> Shard<K> {
         let (context, keys, moves) = (&context.with_table(self.table(), 0), self.keys(), &self.moves);
         let now = context.log_time();
         Ok(match query {
+            ShardQuery::Get { key, .. } if self.lock_before(&key, WaitsFor::Any).is_some() => return Err(Moved::WAIT),
             ShardQuery::Get { key, query } => self.get(context, &key, query)?,
+            ShardQuery::Read(read) => match self.lock_before(&read.key, read.waits_for) {
+                Some(attempt) => ShardAnswer::Locked(Box::new(attempt)),
+                None => self.get(context, &read.key, read.query)?,
+            },
             query @ (ShardQuery::List { .. }
             | ShardQuery::Scan { .. }
             | ShardQuery::ScanWithDeadlines { .. }
@@ -145,6 +152,13 @@ impl<K: KeyedValue> Shard<K> {
         Ok(Box::new(move |context| shard.answer_at(context, now, query).unwrap_or_else(Moved::into)))
     }
 
+    /// Returns the attempt whose lock a query must wait for, because it may already have committed in another shard.
+    fn lock_before(&self, key: &str, waits_for: WaitsFor) -> Option<u128> {
+        let attempt =
+            Locks::of(&self.rows).get(key).filter(|_| self.moves.serves(KeyHash::of(key)).is_ok())?.attempt.id;
+        (waits_for == WaitsFor::Any || waits_for == WaitsFor::Only(attempt)).then_some(attempt)
+    }
+
     fn get(&self, context: &Context<'_>, key: &str, query: K::Query) -> Answer<K> {
         let hash = KeyHash::of(key);
         self.moves.serves(hash)?;
@@ -161,17 +175,26 @@ impl<K: KeyedValue> Shard<K> {
         context: &Context<'_>,
         query: ShardQuery<K::Query>,
     ) -> Result<LongQuery<ShardAnswer<K::Answer>>, ShardQuery<K::Query>> {
-        let ShardQuery::Get { key, query } = query else { return Err(query) };
-        let hash = KeyHash::of(&key);
-        let permit = K::REMOTE_QUERIES.permit(context, owners_of::<K>(&key), &query);
+        let (key, asked) = match &query {
+            ShardQuery::Get { key, query } if self.lock_before(key, WaitsFor::Any).is_none() => (key, query),
+            ShardQuery::Read(read) if self.lock_before(&read.key, read.waits_for).is_none() => (&read.key, &read.query),
+            _ => return Err(query),
+        };
+        let hash = KeyHash::of(key);
+        let permit = K::REMOTE_QUERIES.permit(context, owners_of::<K>(key), asked);
         let may_be_slow = permit.is_some() || self.table().has_files();
-        let found = (may_be_slow && self.moves.serves(hash).is_ok()).then(|| self.keys().find(&key));
+        let found = (may_be_slow && self.moves.serves(hash).is_ok()).then(|| self.keys().find(key));
         let (load, found) = match found {
             Some(Found::Known(Some(record))) if permit.is_some() || record.has_rows() => {
-                (record.value.query_load(&query), Found::Known(Some(record)))
+                (record.value.query_load(asked), Found::Known(Some(record)))
             }
             Some(Found::MaybeParked) => (1, Found::MaybeParked),
-            _ => return Err(ShardQuery::Get { key, query }),
+            _ => return Err(query),
+        };
+        let (key, query) = match query {
+            ShardQuery::Get { key, query } => (key, query),
+            ShardQuery::Read(read) => (read.key, read.query),
+            query => return Err(query),
         };
         self.count_query(context, hash, || Some(load));
         if let Some(permit) = permit {

@@ -26,7 +26,7 @@ mod retention;
 pub(super) use self::checking::{Admitted, KeyRequests};
 pub(super) use self::id::{Named, RequestId};
 pub use self::id::{PROGRAM, Position, TEXT};
-pub(super) use self::idempotency::{KeptReply, KeyClients};
+pub(super) use self::idempotency::{KeptReply, KeyClients, Verdict};
 pub use self::idempotency::{
     MAX_CLIENTS_PER_KEY, MAX_KEPT_BYTES_PER_KEY, MAX_KEPT_REPLY_BYTES, MAX_PROGRAMS_PER_KEY, WINDOW,
 };

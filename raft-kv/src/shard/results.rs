@@ -4,6 +4,7 @@ use rafted_value::versioned_types::ConversionError;
 use rafted_value::versioned_types::wire::check_sizes;
 use rafted_value::{Context, LARGE_VALUE_ADVICE, decode, encode_to_vec};
 
+use super::message::Precondition;
 use super::version::{declared, schema_in};
 use crate::keyed_value::{
     Basis, Decided, Deciding, KeyOutcome, KeyResult, KeyedValue, Next, NextBytes, OlderForm, OlderForms, Outcome,
@@ -18,6 +19,24 @@ rafted_value::messages! {
         pub(super) keys: Vec<KeyResult>,
         /// Whether more timeouts are due.
         pub(super) more: bool,
+    }
+
+    /// The result of a hop (`transactions.rs`).
+    pub(super) enum HopResult {
+        /// No step has run, and the sender must retry.
+        Wait,
+        /// No step has run, because an older transaction has locked one of the keys.
+        Yield,
+        /// These steps have run, in this order. Only the last one can have failed.
+        Ran { steps: Vec<StepResult>, has_failed: bool },
+    }
+
+    pub(super) struct StepResult {
+        /// The position in the hop.
+        pub(super) at: u32,
+        pub(super) result: KeyResult,
+        /// The encoded command for the key's lock; empty if the hop commits.
+        pub(super) command: Vec<u8>,
     }
 }
 
@@ -35,6 +54,19 @@ pub(super) fn of_command<K: KeyedValue>(deciding: &Deciding<'_, K>, key: &str, c
         let Outcome { next, reply, load, ran } = K::command_in(context, value, key, command);
         Ok(Outcome { next, reply: write_reply::<K>(schema, &reply)?, load, ran })
     })
+}
+
+/// Like [`of_command`], but the command runs only if its precondition holds.
+pub(super) fn of_step<K: KeyedValue>(
+    deciding: &Deciding<'_, K>,
+    key: &str,
+    precondition: Precondition,
+    command: K::Command,
+) -> Decided<K> {
+    if precondition.holds(deciding.version) || matches!(deciding.basis, Basis::Unknown) {
+        return of_command(deciding, key, command);
+    }
+    compute(deciding, key, |_| Ok(Outcome::keep(Vec::new())))
 }
 
 /// Returns `Later` unless the predicted value is still due.

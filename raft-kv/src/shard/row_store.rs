@@ -49,7 +49,7 @@ type Row = (Arc<[u8]>, Arc<[u8]>);
 pub(super) struct RowStore {
     /// The rows of the keys, their receipts and histories, and the parked keys.
     table: Table,
-    /// The rows of `Space::Garbage` and `Space::Erasures`. They stay in memory, because many commands read them.
+    /// The rows of garbage, erasures, locks and verdicts. They stay in memory, because many commands read them.
     garbage_rows: Table,
 }
 
@@ -153,7 +153,9 @@ fn probes(rows: &Rows, hash: KeyHash, written: &RowBatch) -> impl Iterator<Item 
 
 /// Whether a row belongs to `RowStore::garbage_rows`.
 fn is_in_memory(key: &[u8]) -> bool {
-    key.first().is_some_and(|space| [Space::Garbage as u8, Space::Erasures as u8].contains(space))
+    key.first().is_some_and(|space| {
+        [Space::Garbage, Space::Erasures, Space::Locks, Space::Verdicts].iter().any(|own| *own as u8 == *space)
+    })
 }
 
 impl RowStore {

@@ -7,6 +7,7 @@ use super::archive::Key;
 use super::commit::Change;
 use super::erasing::{hides_deleted_keys, is_being_erased};
 use super::history_messages::KeepHistory;
+use super::locks::Locks;
 use super::message::{Precondition, Refused, Removed, Reply, Run, ShardReply, StagedRows, clamp_limit};
 use super::moves::{Moved, Tracker};
 use super::requests::{KeptReply, KeyRequests, Mark, Named, Position, RequestCells as _, RequestId, Rules, window_of};
@@ -61,7 +62,7 @@ impl<K: KeyedValue> Shard<K> {
                     .as_ref()
                     .is_some_and(|(named, _, rules)| rules.gives_receipt(named) || rules.gives_window_rows(named))
                 || self.cells.get(hash, key).is_none_or(|record| record.has_rows()));
-        if must_wait || is_being_erased::<K>(&self.rows, &self.moves, key) {
+        if must_wait || is_being_erased::<K>(&self.rows, &self.moves, key) || Locks::of(&self.rows).has(key) {
             return (Moved::WAIT.into(), false);
         }
         self.cells.forget_idle(now, FORGOTTEN_PER_COMMAND);
@@ -134,7 +135,11 @@ impl<K: KeyedValue> Shard<K> {
 
     pub(super) fn remove_prefix(&mut self, context: &Context<'_>, prefix: &str, limit: u32) -> Reply<K> {
         let (range, limit) = (self.moves.served()?, clamp_limit(limit));
-        let keys: Vec<Key> = self.keys().sorted_keys(range, prefix, None, None).take(limit + 1).collect();
+        let locks = Locks::of(&self.rows);
+        let stored = self.keys();
+        let free = stored.sorted_keys(range, prefix, None, None).filter(|key| !locks.has(key.as_str()));
+        let keys: Vec<Key> = free.take(limit + 1).collect();
+        let more = keys.len() > limit || locks.has_prefix(range, prefix);
         for key in keys.iter().take(limit).map(Key::as_str) {
             let change = self.prepare(context, KeyHash::of(key), key);
             // Only the entry of a history needs a version.
@@ -144,7 +149,7 @@ impl<K: KeyedValue> Shard<K> {
                 Outcome::remove(())
             });
         }
-        Ok(ShardReply::Removed(Removed { range, count: keys.len().min(limit) as u64, more: keys.len() > limit }))
+        Ok(ShardReply::Removed(Removed { range, count: keys.len().min(limit) as u64, more }))
     }
 
     /// Makes the key forget the named requests of `client`. The client must not send these requests again, because they

@@ -13,6 +13,7 @@ use super::message::{Precondition, RequestCursor, ShardCommand};
 use super::moves::Tenure;
 use super::parking::{is_index, names};
 use super::requests::save_requests;
+use super::transaction_messages::Settle;
 use crate::hash::{HashRange, KeyHash};
 use crate::history::time_of_version;
 use crate::index::layout::belongs_to_indexes;
@@ -61,6 +62,11 @@ impl<K: KeyedValue> ReplayObserver<Shard<K>> for Doubts {
                         self.keys.insert(run.key.clone());
                     }
                     vec![run.key]
+                }
+                ShardCommand::Hop(hop) => hop.steps.into_iter().map(|step| step.key).collect(),
+                ShardCommand::Settle(settle) => {
+                    let Settle::Unlock(unlock) = *settle else { continue };
+                    unlock.keys
                 }
                 ShardCommand::StageRows(page) => vec![page.key],
                 ShardCommand::Import(page) => imported_keys(&page),

@@ -4,8 +4,9 @@
 use rafted_value::{UpgradeError, decode, encode};
 
 use super::message::{Chunk, DueKey, Run, ShardCommand};
+use super::transaction_messages::{Hop, HopStep};
 use super::version::{declared, format_of, join, reads_schema, schema_of, unknown};
-use crate::forms::{FORMAT, OLDEST_FORMAT};
+use crate::forms::{FORMAT, OLDEST_FORMAT, SHARD, TRANSACTIONS};
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
 
 /// Implements `Value::upgrade_command`.
@@ -31,7 +32,9 @@ pub(super) fn upgrade<K: KeyedValue>(version: u32, bytes: &[u8]) -> Result<Shard
 
 /// Implements `Value::downgrade_command`.
 pub(super) fn downgrade<K: KeyedValue>(version: u32, command: &ShardCommand<K::Command>) -> Option<Vec<u8>> {
-    let schema = schema_of(version).filter(|_| format_of(version) >= OLDEST_FORMAT)?;
+    let is_transaction = matches!(command, ShardCommand::Hop(_) | ShardCommand::Settle(_));
+    let oldest = if is_transaction { SHARD.at(TRANSACTIONS.forms()) } else { OLDEST_FORMAT };
+    let schema = schema_of(version).filter(|_| format_of(version) >= oldest)?;
     if schema == K::VERSION {
         return encode(command).ok().map(|bytes| bytes.to_vec());
     }
@@ -83,6 +86,22 @@ impl<K: KeyedValue> OlderForms<K> for ReadCommand<'_> {
                 let upgrade = |DueKey { key, command }| DueKey { key, command: command.map(O::upgrade_command) };
                 ShardCommand::Timeouts { keys: keys.into_iter().map(upgrade).collect(), more }
             }
+            ShardCommand::Hop(hop) => {
+                let Hop { attempt, once, held, kept, steps } = *hop;
+                let upgrade = |HopStep { place, key, precondition, command }| HopStep {
+                    place,
+                    key,
+                    precondition,
+                    command: O::upgrade_command(command),
+                };
+                ShardCommand::Hop(Box::new(Hop {
+                    attempt,
+                    once,
+                    held,
+                    kept,
+                    steps: steps.into_iter().map(upgrade).collect(),
+                }))
+            }
             other => copy_for(&other).ok_or_else(|| unknown::<K>(self.version))?,
         })
     }
@@ -111,6 +130,15 @@ impl<K: KeyedValue> OlderForms<K> for WriteCommand<'_, K::Command> {
                 };
                 ShardCommand::Timeouts { keys: keys.iter().map(downgrade).collect::<Option<_>>()?, more: *more }
             }
+            ShardCommand::Hop(hop) => {
+                let downgrade = |&HopStep { place, ref key, precondition, ref command }: &HopStep<K::Command>| {
+                    Some(HopStep { place, key: key.clone(), precondition, command: O::downgrade_command(command)? })
+                };
+                let (attempt, once, held, kept) =
+                    (hop.attempt.clone(), hop.once.clone(), hop.held.clone(), hop.kept.clone());
+                let steps = hop.steps.iter().map(downgrade).collect::<Option<_>>()?;
+                ShardCommand::Hop(Box::new(Hop { attempt, once, held, kept, steps }))
+            }
             other => copy_for(other)?,
         };
         encode(&older).ok().map(|bytes| bytes.to_vec())
@@ -124,7 +152,8 @@ impl<K: KeyedValue> OlderForms<K> for WriteCommand<'_, K::Command> {
 /// Copies a command for another type of users' commands. Returns `None` if it contains such a command.
 fn copy_for<C, D>(command: &ShardCommand<C>) -> Option<ShardCommand<D>> {
     Some(match command {
-        ShardCommand::Run(_) | ShardCommand::Timeouts { .. } => return None,
+        ShardCommand::Run(_) | ShardCommand::Timeouts { .. } | ShardCommand::Hop(_) => return None,
+        ShardCommand::Settle(settle) => ShardCommand::Settle(settle.clone()),
         ShardCommand::Install(chunk) => ShardCommand::Install(chunk.clone()),
         ShardCommand::Tick { limit } => ShardCommand::Tick { limit: *limit },
         ShardCommand::RemovePrefix { prefix, limit } => {

@@ -6,6 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use rafted_value::{Context, LogTime};
 
 use super::Shard;
+use super::locks::Locks;
 use super::message::{DueKey, Ticked, clamp_limit};
 use super::parking::KeyReader;
 use super::results::{Results, read_outcome};
@@ -78,6 +79,9 @@ impl<K: KeyedValue> Shard<K> {
         result: Option<KeyResult>,
         ticked: &mut Ticked,
     ) {
+        if Locks::of(&self.rows).has(&key) {
+            return;
+        }
         let hash = KeyHash::of(&key);
         let Ok(mut change) = self.moves.serves(hash).map(|_| self.prepare(context, hash, &key)) else { return };
         let Some(value) = self.cells.get(hash, &key).map(|record| &record.value) else { return };

@@ -8,7 +8,7 @@ use checked_locks::Mutex;
 use rafted_value::{AppliedCommand, LeaderHook, Leading, LogTime};
 
 use crate::keyed_value::KeyedValue;
-use crate::shard::{KeyTransition, Shard, ShardCommand, ShardId, ShardReply};
+use crate::shard::{KeyTransition, Shard, ShardCommand, ShardId, ShardReply, StepRan};
 use crate::types::hold::Hold;
 
 /// Asynchronous code that runs on the node that leads a shard, after a command or a timeout has run on a key.
@@ -23,7 +23,7 @@ use crate::types::hold::Hold;
 /// still run.
 pub trait KeyedHook<K: KeyedValue>: Send + Sync + 'static {
     /// Called after a command has run on a key, even if it did not change the value. Not called for a retried request
-    /// that only gets the stored reply of its first run.
+    /// that only gets the stored reply of its first run, nor for the steps of a transaction that fails.
     fn command_ran(
         &self,
         key: &KeyEvent<'_, K>,
@@ -100,6 +100,7 @@ impl<K: KeyedValue, H: KeyedHook<K>> LeaderHook<Shard<K>> for ShardHook<K, H> {
 
     async fn command_applied(&self, leading: &Leading<Shard<K>>, applied: &AppliedCommand<Shard<K>>) {
         let Some(shard) = ShardId::of_group(leading.group()) else { return };
+        let mut steps = Vec::from_iter(applied.told::<StepRan<K>>()).into_iter();
         for changed in applied.told::<KeyTransition<K>>() {
             if !self.hold.passed(|| leading.is_current()).await {
                 return;
@@ -112,8 +113,9 @@ impl<K: KeyedValue, H: KeyedHook<K>> LeaderHook<Shard<K>> for ShardHook<K, H> {
                 after: changed.after.as_ref().map(|record| &record.value),
                 version: changed.after.as_ref().map(|record| record.version),
             };
-            match (&applied.command, &applied.reply) {
-                (ShardCommand::Run(run), ShardReply::Ran(ran)) => {
+            match (steps.next(), &applied.command, &applied.reply) {
+                (Some(step), ..) => self.hook.command_ran(&key, &step.command, &step.reply).await,
+                (_, ShardCommand::Run(run), ShardReply::Ran(ran)) => {
                     self.hook.command_ran(&key, &run.command, &ran.reply).await;
                 }
                 _ => self.hook.timeout_ran(&key).await,

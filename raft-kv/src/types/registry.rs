@@ -18,7 +18,9 @@ use crate::keyed_value::{KeyedValue, find_conflict};
 use crate::keyspaces::Keyspaces;
 use crate::keyspaces::shard_load::Sample;
 use crate::policy::Policy;
-use crate::shard::{Phase, Shard, ShardActivity, ShardMemory, ShardStats, has_format, written_version};
+use crate::routing::dispatcher::Dispatcher;
+use crate::routing::transactions::Driver;
+use crate::shard::{Phase, Shard, ShardActivity, ShardId, ShardMemory, ShardStats, has_format, written_version};
 use crate::types::hold::Hold;
 use crate::types::hook::{KeyedHook, ShardHook};
 use crate::types::led_shard::LedShard;
@@ -67,6 +69,10 @@ pub(crate) trait KeyedType: Send + Sync {
     /// Returns a future that runs the due timeouts of a shard; `None` if no timeout is due, or if this node does not
     /// lead the shard. This method blocks while a command runs, so call it only where blocking is allowed.
     fn timeouts(&self, fleet: &Fleet, group: &str, is_draft: bool, hold: &Hold) -> Option<BoxFuture<()>>;
+    /// Returns a future that finishes the overdue transactions of a shard that this node leads; `None` if it has none.
+    /// This method blocks while a command runs, so call it only where blocking is allowed.
+    fn recovery(&self, fleet: &Fleet, group: &str, dispatcher: &Arc<Dispatcher>) -> Option<BoxFuture<()>>;
+
     /// Returns [`Shard::memory`] of a replica, which need not be the leader. This method blocks while a command
     /// runs, so call it only where blocking is allowed.
     fn memory(&self, replica: &LocalReplica) -> Option<ShardMemory>;
@@ -277,6 +283,15 @@ impl<K: KeyedValue> KeyedType for Typed<K> {
                 drop(shard.propose_tick(0).await);
             }
         }))
+    }
+
+    fn recovery(&self, fleet: &Fleet, group: &str, dispatcher: &Arc<Dispatcher>) -> Option<BoxFuture<()>> {
+        let led = fleet.led::<Shard<K>>(group)?;
+        let now = led.latest_log_time();
+        let overdue = led.read(|shard, _| shard.overdue(now)).filter(|overdue| !overdue.is_empty())?;
+        let id = ShardId::of_group(group)?.keyspace;
+        let route = dispatcher.routing.all().into_iter().find(|route| route.id == id)?;
+        Some(Box::pin(Driver::<K>::new(dispatcher.clone(), route).recover(overdue)))
     }
 
     fn memory(&self, replica: &LocalReplica) -> Option<ShardMemory> {

@@ -8,11 +8,12 @@ use rafted_value::CommandError;
 use rafted_value::error::{NotHappened, QueryError};
 use rafted_value::routing::BoxFuture;
 
+use crate::forms::TRANSACTIONS;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 use crate::shard::{
-    Chunk, Cursor, Shard, ShardAnswer, ShardCommand, ShardQuery, ShardReply, ShardStats, Step, StepRefused, StepTaken,
-    reads_schema,
+    Chunk, Cursor, Settle, Settled, Shard, ShardAnswer, ShardCommand, ShardQuery, ShardReply, ShardStats, Step,
+    StepRefused, StepTaken, reads_schema,
 };
 
 /// Operations on the Raft groups of all shards that have one value type.
@@ -32,6 +33,9 @@ pub(crate) trait ShardGroups: Send + Sync {
     /// Pauses a shard, so that it copies its keys for the checkpoint `id`. A *checkpoint* is a copy of all shards at
     /// one moment. Returns the range that the shard serves; `None` if the shard serves nothing, or has not replied.
     fn pause(&self, group: String, id: u64, timeout: Duration) -> BoxFuture<Option<HashRange>>;
+    /// Delays new transactions across shards until the next pause, or for a second. Returns whether locks are left.
+    fn hold_back(&self, group: String, timeout: Duration) -> BoxFuture<bool>;
+
     /// Resumes a shard, which then keeps the checkpoint `id` for the time `keep`.
     fn resume(&self, group: String, id: u64, keep: Duration, timeout: Duration) -> BoxFuture<Resumed>;
 }
@@ -140,6 +144,17 @@ impl<K: KeyedValue> ShardGroups for FleetShards<K> {
         Box::pin(async move {
             let reply = shard.command(ShardCommand::Pause { id }).timeout(timeout).await;
             if let Ok(ShardReply::Paused(range)) = reply { range } else { None }
+        })
+    }
+
+    fn hold_back(&self, group: String, timeout: Duration) -> BoxFuture<bool> {
+        if K::TRANSACTIONS.is_none() || !TRANSACTIONS.is_open(self.fleet.written_forms()) {
+            return Box::pin(async { false });
+        }
+        let shard = self.fleet.group::<Shard<K>>(&group);
+        Box::pin(async move {
+            let reply = shard.command(ShardCommand::Settle(Box::new(Settle::HoldBack))).timeout(timeout).await;
+            matches!(reply, Ok(ShardReply::Settled(settled)) if *settled == Settled::HeldBack(true))
         })
     }
 

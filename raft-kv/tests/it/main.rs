@@ -22,6 +22,7 @@ mod rows;
 mod searching;
 mod shard_model;
 mod timeouts;
+mod transactions;
 mod upgrades;
 mod watching;
 mod watching_prefixes;

@@ -78,7 +78,7 @@ impl CommandId {
     }
 
     /// Returns a number that identifies the command. It is the same for all duplicates and attempts of the command.
-    pub(crate) fn number(&self) -> u128 {
+    pub fn number(&self) -> u128 {
         // Session ids are random 128-bit numbers, so commands of different sessions practically never get the same sum.
         self.session.0.wrapping_add(self.serial.into())
     }

@@ -9,9 +9,9 @@ use super::subscription::{MAX_WAIT, Subscription};
 use super::{Keyspace, check_key};
 use crate::error::KvError;
 use crate::keyed_value::KeyedValue;
-use crate::routing::dispatcher::{Reading, unpack};
+use crate::routing::dispatcher::Reading;
 use crate::routing::request::{DEFAULT_TIMEOUT, TimeLimit};
-use crate::shard::{Shard, ShardAnswer, ShardQuery};
+use crate::shard::{ShardQuery, WaitsFor};
 
 /// An answer that depends on the time can change without a write. So a watch also reads after a pause, which is this
 /// long if the last answer has changed in that way.
@@ -49,7 +49,7 @@ impl<K: KeyedValue> Keyspace<K> {
     pub fn watch(&self, key: &str, query: K::Query) -> Result<Watch<K>, KvError> {
         check_key(key)?;
         let (keyspace, key) = (self.clone(), key.to_owned());
-        let query = ShardQuery::Get { key: key.clone(), query };
+        let query = self.query_of(&key, query, WaitsFor::Any);
         Ok(Watch {
             subscription: self.subscribe(&key),
             keyspace,
@@ -82,15 +82,8 @@ impl<K: KeyedValue> Watch<K> {
                 self.subscription.recheck();
                 continue;
             };
-            let read = unpack! {
-                ShardAnswer::Got { answer, version } => Some((answer, version)),
-                ShardAnswer::NotFound => None,
-            };
             let (keyspace, key, query) = (&self.keyspace, &self.key, &self.query);
-            let ask = || {
-                let limit = TimeLimit::new(DEFAULT_TIMEOUT + MAX_WAIT);
-                keyspace.dispatcher.query_by::<Shard<K>, _>(keyspace.target(key), query, Reading::Latest, limit, read)
-            };
+            let ask = || keyspace.get(key, query, Reading::Latest, TimeLimit::new(DEFAULT_TIMEOUT + MAX_WAIT));
             let (value, encoded) = change?.read(ask).await?;
             let fingerprint = rafted_value::encoded::answer_fingerprint(&encoded);
             let is_new = self.last_fingerprint.replace(fingerprint) != Some(fingerprint);

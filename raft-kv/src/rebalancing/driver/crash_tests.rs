@@ -572,6 +572,10 @@ impl ShardGroups for World {
         unreachable!("the driver takes no checkpoints")
     }
 
+    fn hold_back(&self, _: String, _: Duration) -> BoxFuture<bool> {
+        unreachable!("the driver takes no checkpoints")
+    }
+
     fn resume(&self, _: String, _: u64, _: Duration, _: Duration) -> BoxFuture<Result<bool, CommandError>> {
         unreachable!("the driver takes no checkpoints")
     }

@@ -54,6 +54,20 @@ impl<'a> KeyRequests<'a> {
         rules: Rules,
         now: LogTime,
     ) -> Result<Admitted, ShardReply<K::Reply>> {
+        self.verdict((named, other), rules, now).map_err(|verdict| match verdict {
+            Verdict::Ran(kept) => kept.repeat::<K>(),
+            Verdict::Refused(refused) => ShardReply::Refused(refused),
+            Verdict::Run => unreachable!("such a request is admitted"),
+        })
+    }
+
+    /// Like [`Self::admit`], but leaves a kept reply encoded.
+    pub(crate) fn verdict(
+        &self,
+        (named, other): (Named, Option<Named>),
+        rules: Rules,
+        now: LogTime,
+    ) -> Result<Admitted, Verdict> {
         let (mut verdict, request) = self.check_all(named, rules, now);
         if let (Verdict::Run, Some(other)) = (&verdict, other) {
             verdict = match self.check_all(other, rules, now).0 {
@@ -61,11 +75,7 @@ impl<'a> KeyRequests<'a> {
                 verdict => verdict,
             };
         }
-        match verdict {
-            Verdict::Run => Ok(request),
-            Verdict::Ran(kept) => Err(kept.repeat::<K>()),
-            Verdict::Refused(refused) => Err(ShardReply::Refused(refused)),
-        }
+        if verdict == Verdict::Run { Ok(request) } else { Err(verdict) }
     }
 
     /// Returns the time until the key has room for a request's record, or `None` if it remembers the request.

@@ -1,0 +1,117 @@
+//! Ends the locks of transactions: for the process that runs one, and for the leader of a shard in which one is overdue.
+//! Both may do so at the same time, because each command names its attempt, and can be repeated.
+//! `shard/transactions.rs` describes the protocol.
+
+use std::collections::BTreeMap;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+
+use super::Route;
+use super::dispatcher::{Dispatcher, MAX_SHARDS_AT_ONCE, Target, unpack};
+use super::request::{DEFAULT_TIMEOUT, TimeLimit};
+use crate::error::{KvError, malformed};
+use crate::hash::KeyHash;
+use crate::keyed_value::KeyedValue;
+use crate::shard::{Attempt, Overdue, Settle, Settled, Shard, ShardCommand, ShardReply, Unlock};
+
+/// If a lock of this age cannot be ended, the node logs a warning, in ms.
+const REPORTED_AGE_MS: u64 = 10_000;
+
+/// Sends the commands of transactions to one keyspace. They never reach a later keyspace with the same name.
+pub(crate) struct Driver<K> {
+    pub(crate) dispatcher: Arc<Dispatcher>,
+    route: Arc<Route>,
+    value: PhantomData<fn() -> K>,
+}
+
+impl<K: KeyedValue> Driver<K> {
+    pub(crate) fn new(dispatcher: Arc<Dispatcher>, route: Arc<Route>) -> Self {
+        Self { dispatcher, route, value: PhantomData }
+    }
+
+    pub(crate) fn target<'a>(&'a self, key: &'a str) -> Target<'a> {
+        Target { keyspace: &self.route.name, id: Some(self.route.id), type_name: K::NAME, key, hash: KeyHash::of(key) }
+    }
+
+    /// Ends locks, that of the last key after all others. Returns whether all of them were still there.
+    pub(crate) async fn unlock(&self, unlock: Unlock, limit: TimeLimit) -> Result<bool, KvError> {
+        let Unlock { attempt, keys, commits, receipt } = unlock;
+        let shard_of = |key: &String| self.route.shard(KeyHash::of(key)).map(|shard| shard.number);
+        let (last, mut by_shard) = (keys.last().and_then(shard_of), BTreeMap::<_, Vec<_>>::new());
+        keys.into_iter().for_each(|key| by_shard.entry(shard_of(&key)).or_default().push(key));
+        let keys = by_shard.remove(&last).unwrap_or_default();
+        let others = by_shard.into_values().map(|keys| Unlock { attempt, keys, commits, receipt: None });
+        let others = Vec::from_iter(others.map(|unlock| self.unlock_in_order(unlock, true, limit)));
+        let found: Vec<bool> = stream::iter(others).buffer_unordered(MAX_SHARDS_AT_ONCE).try_collect().await?;
+        self.unlock_in_order(Unlock { attempt, keys, commits, receipt }, !found.contains(&false), limit).await
+    }
+
+    /// Deletes a verdict. If the attempt has committed, all its locks must have ended.
+    pub(crate) async fn forget(&self, attempt: Attempt, limit: TimeLimit) -> Result<(), KvError> {
+        self.settle(&attempt.anchor.clone(), Settle::Forget(attempt), limit).await.map(drop)
+    }
+
+    /// Finishes transactions whose drivers are slow or gone. After a failure, the next tick tries again.
+    pub(crate) async fn recover(self, overdue: Vec<Overdue>) {
+        let all = Vec::from_iter(overdue.into_iter().map(|overdue| self.recover_one(overdue)));
+        stream::iter(all).buffer_unordered(MAX_SHARDS_AT_ONCE).count().await;
+    }
+
+    async fn recover_one(&self, overdue: Overdue) {
+        let limit = TimeLimit::new(DEFAULT_TIMEOUT);
+        match overdue {
+            Overdue::Verdict(attempt, unlock) => drop(self.finish(attempt, unlock, limit).await),
+            Overdue::Locks(attempt, keys, age_ms) => {
+                let (key, anchor) = (keys.first().cloned(), attempt.anchor.clone());
+                if let Err(error) = self.resolve(attempt, keys, limit).await
+                    && age_ms >= REPORTED_AGE_MS
+                {
+                    tracing::warn!(
+                        keyspace = self.route.name, key, anchor, age_ms, %error,
+                        "a key stays locked, because a shard of its transaction does not answer: start the missing nodes"
+                    );
+                }
+            }
+        }
+    }
+
+    /// Asks the anchor whether an attempt has committed, and ends its locks accordingly.
+    async fn resolve(&self, attempt: Attempt, keys: Vec<String>, limit: TimeLimit) -> Result<(), KvError> {
+        match self.settle(&attempt.anchor, Settle::Ask(attempt.clone()), limit).await? {
+            Settled::Verdict(None) => self.unlock(Unlock::dropping(&attempt, keys), limit).await.map(drop),
+            Settled::Verdict(unlock) => self.finish(attempt, unlock, limit).await,
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn finish(&self, attempt: Attempt, unlock: Option<Unlock>, limit: TimeLimit) -> Result<(), KvError> {
+        if let Some(unlock) = unlock {
+            self.unlock(unlock, limit).await?;
+        }
+        self.forget(attempt, limit).await
+    }
+
+    /// Sends an unlock from shard to shard, until no key is left.
+    async fn unlock_in_order(&self, mut unlock: Unlock, mut has_all: bool, limit: TimeLimit) -> Result<bool, KvError> {
+        while let Some(first) = unlock.keys.first() {
+            // The root must not remember the failure of an attempt that has lost a lock.
+            unlock.receipt.take_if(|_| !unlock.commits && !has_all);
+            let settled = self.settle(first, Settle::Unlock(unlock.clone()), limit).await?;
+            let Settled::Unlocked { rest, has_found_all } = settled else { return Err(mismatch()) };
+            (unlock.keys, has_all) = (rest, has_all && has_found_all);
+        }
+        Ok(has_all)
+    }
+
+    /// Sends a command even if its shard is overloaded, because other commands wait for it.
+    async fn settle(&self, key: &str, settle: Settle, limit: TimeLimit) -> Result<Settled, KvError> {
+        let (command, read) = (ShardCommand::Settle(Box::new(settle)), unpack!(ShardReply::Settled(it) => *it));
+        self.dispatcher.command::<Shard<K>, _>(self.target(key), None, &command, limit, read).await
+    }
+}
+
+fn mismatch() -> KvError {
+    malformed("the shard's reply does not match the command of the transaction")
+}
