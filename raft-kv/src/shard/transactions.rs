@@ -354,3 +354,6 @@ fn repeat<K: KeyedValue>(hop: &Hop<K::Command>, verdict: requests::Verdict) -> S
     });
     repeated.unwrap_or(ShardReply::Refused(otherwise))
 }
+
+#[cfg(test)]
+mod tests;

@@ -285,7 +285,7 @@ async fn transactions_begin_only_after_an_upgrade_is_released() {
     let pay = || accounts.atomically([add(&root, -1), add(&anchor, 1)]);
     let refused = pay().await;
     assert!(matches!(refused, Err(AtomicError::Kv(KvError::NotHappened(_)))), "{refused:?}");
-    println!("{}", refused.unwrap_err());
+    assert!(refused.unwrap_err().to_string().contains("release the upgrade"));
     assert_eq!((cents(&accounts, &root).await, locks(&nodes)), (5, 0));
     within("the upgrade is released", nodes[0].fleet().release_upgrade(DEADLINE)).await.unwrap();
     pay().timeout(DEADLINE).await.unwrap();

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rafted_value::awaited;
-use rafted_value::error::UnknownOutcome;
+use rafted_value::error::{NotHappened, UnknownOutcome};
 use tokio::time::Instant;
 
 use super::{IdempotencyKey, Keyspace, refusal_error, remembered_for};
 use crate::error::{KvError, check_key, interrupted, malformed};
+use crate::forms::TRANSACTIONS;
 use crate::hash::fingerprint;
 use crate::keyed_value::KeyedValue;
 use crate::routing::dispatcher::{MIN_TIME_FOR_RETRY, unpack};
@@ -285,7 +286,7 @@ impl<K: KeyedValue> Transaction<K> {
             progress.hop = *hop;
             let Hopped { replies, end } = match reply {
                 Ok(hopped) => hopped,
-                Err(KvError::NotHappened(refusal)) => return (progress, Err(in_users_versions(refusal).into())),
+                Err(KvError::NotHappened(refusal)) => return (progress, Err(self.explain(refusal).into())),
                 Err(error) => return (progress, Err(error)),
             };
             let has_run = |step: &mut HopStep<K::Command>| replies.iter().any(|(place, _)| *place == step.place);
@@ -313,6 +314,17 @@ impl<K: KeyedValue> Transaction<K> {
         }
         replies.sort_by_key(|(place, _)| *place);
         Ok(replies.into_iter().map(|(_, reply)| reply).collect())
+    }
+
+    /// Replaces the numbers of this crate's formats in a refusal.
+    fn explain(&self, refusal: NotHappened) -> NotHappened {
+        match refusal {
+            NotHappened::VersionNotReadable { group, .. } if !TRANSACTIONS.is_open(self.driver.dispatcher.forms()) => {
+                let reason = "transactions need the new data formats: upgrade all nodes, and release the upgrade";
+                NotHappened::Stopped { group, reason: reason.to_owned() }
+            }
+            refusal => in_users_versions(refusal),
+        }
     }
 
     fn error_of(&self, Failure { place, version }: Failure, replies: Vec<(u32, K::Reply)>) -> AtomicError<K::Reply> {

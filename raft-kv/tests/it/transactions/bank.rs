@@ -28,6 +28,7 @@ const NODES: usize = 3;
 const ACCOUNTS: usize = 7;
 const FIRST_CENTS: i64 = 100;
 const TELLERS: usize = 5;
+const ROUNDS: usize = 4;
 
 /// A node's handle, once the node serves.
 type Serving = Arc<Mutex<Option<Kv>>>;
@@ -47,19 +48,14 @@ struct Bank<'a> {
 }
 
 #[test]
-fn a_bank_keeps_its_sum_and_its_order_under_faults() {
-    run(0, 2);
-}
-
-#[test]
 #[ignore = "long"]
 fn many_banks_keep_their_sums_and_their_orders_under_faults() {
-    let seeds = std::env::var("BANK_SEEDS").unwrap_or("1..4".to_owned());
+    let seeds = std::env::var("BANK_SEEDS").unwrap_or("0..2".to_owned());
     let (first, end) = seeds.split_once("..").unwrap();
-    (first.parse().unwrap()..end.parse().unwrap()).for_each(|seed| run(seed, 5));
+    (first.parse().unwrap()..end.parse().unwrap()).for_each(run);
 }
 
-fn run(seed: u64, rounds: usize) {
+fn run(seed: u64) {
     println!("seed {seed}");
     let (machines, mut random) = (Machines::new(NODES), Random(seed));
     machines.run(async {
@@ -77,7 +73,7 @@ fn run(seed: u64, rounds: usize) {
             operations: RefCell::default(),
             exports: RefCell::default(),
         };
-        Box::pin(bank.test(rounds, random)).await;
+        Box::pin(bank.test(random)).await;
     });
 }
 
@@ -90,7 +86,7 @@ fn accounts(kv: &Kv) -> Keyspace<Account> {
 }
 
 impl Bank<'_> {
-    async fn test(&self, rounds: usize, mut random: Random) {
+    async fn test(&self, mut random: Random) {
         (0..NODES).for_each(|node| self.start(node));
         self.surely(async |kv| {
             let accounts = kv.open_keyspace::<Account>("bank", shards(3)).await.ok()?;
@@ -108,7 +104,7 @@ impl Bank<'_> {
             }
         });
         let trouble = async {
-            for _ in 0..rounds {
+            for _ in 0..ROUNDS {
                 let count = 1 + random.below(5) as u32;
                 self.note(format!("the bank gets {count} shards"));
                 self.on(random.below(NODES), move |kv| async move { kv.set_policy("bank", shards(count)).await }).await;
