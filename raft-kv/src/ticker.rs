@@ -35,7 +35,7 @@ pub(crate) struct Ticker {
     pub(crate) value_tick: Subscription<Duration>,
 }
 
-/// The name of a shard's group, and a future that runs the shard's due timeouts.
+/// A future that runs a shard's due timeouts, or finishes one transaction. Only one job with this name runs at a time.
 type DueTimeouts = (String, BoxFuture<()>);
 
 impl Ticker {
@@ -86,9 +86,7 @@ impl Ticker {
                 (timeouts, keyed.recovery(&self.fleet, &led.name, &self.dispatcher))
             });
             let (timeouts, recovery) = work.unwrap_or_default();
-            // A tick may wait for a lock, so the recovery has a name of its own.
-            let recovery = recovery.map(|recovery| (format!("{} locks", led.name), recovery));
-            for job in timeouts.map(|timeouts| (led.name, timeouts)).into_iter().chain(recovery) {
+            for job in timeouts.map(|timeouts| (led.name, timeouts)).into_iter().chain(recovery.into_iter().flatten()) {
                 // This fails only if the ticker has ended.
                 let _ = found.send(job);
             }

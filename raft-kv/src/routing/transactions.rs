@@ -5,8 +5,10 @@
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use rafted_value::error::NotHappened;
 
 use super::Route;
 use super::dispatcher::{Dispatcher, MAX_SHARDS_AT_ONCE, Target, unpack};
@@ -18,6 +20,7 @@ use crate::shard::{Attempt, Overdue, Settle, Settled, Shard, ShardCommand, Shard
 
 /// If a lock of this age cannot be ended, the node logs a warning, in ms.
 const REPORTED_AGE_MS: u64 = 10_000;
+const OVERLOAD_PAUSE: Duration = Duration::from_millis(10);
 
 /// Sends the commands of transactions to one keyspace. They never reach a later keyspace with the same name.
 pub(crate) struct Driver<K> {
@@ -50,26 +53,21 @@ impl<K: KeyedValue> Driver<K> {
 
     /// Deletes a verdict. If the attempt has committed, all its locks must have ended.
     pub(crate) async fn forget(&self, attempt: Attempt, limit: TimeLimit) -> Result<(), KvError> {
-        self.settle(&attempt.anchor.clone(), Settle::Forget(attempt), limit).await.map(drop)
+        self.settle(attempt.anchor, Settle::Forget(attempt), limit).await.map(drop)
     }
 
-    /// Finishes transactions whose drivers are slow or gone. After a failure, the next tick tries again.
-    pub(crate) async fn recover(self, overdue: Vec<Overdue>) {
-        let all = Vec::from_iter(overdue.into_iter().map(|overdue| self.recover_one(overdue)));
-        stream::iter(all).buffer_unordered(MAX_SHARDS_AT_ONCE).count().await;
-    }
-
-    async fn recover_one(&self, overdue: Overdue) {
+    /// Finishes a transaction whose driver is slow or gone. After a failure, the next tick tries again.
+    pub(crate) async fn recover(self, overdue: Overdue) {
         let limit = TimeLimit::new(DEFAULT_TIMEOUT);
         match overdue {
             Overdue::Verdict(attempt, unlock) => drop(self.finish(attempt, unlock, limit).await),
             Overdue::Locks(attempt, keys, age_ms) => {
-                let (key, anchor) = (keys.first().cloned(), attempt.anchor.clone());
+                let key = keys.first().cloned();
                 if let Err(error) = self.resolve(attempt, keys, limit).await
                     && age_ms >= REPORTED_AGE_MS
                 {
                     tracing::warn!(
-                        keyspace = self.route.name, key, anchor, age_ms, %error,
+                        keyspace = self.route.name, key, age_ms, %error,
                         "a key stays locked, because a shard of its transaction does not answer: start the missing nodes"
                     );
                 }
@@ -77,11 +75,11 @@ impl<K: KeyedValue> Driver<K> {
         }
     }
 
-    /// Asks the anchor whether an attempt has committed, and ends its locks accordingly.
-    async fn resolve(&self, attempt: Attempt, keys: Vec<String>, limit: TimeLimit) -> Result<(), KvError> {
-        match self.settle(&attempt.anchor, Settle::Ask(attempt.clone()), limit).await? {
-            Settled::Verdict(None) => self.unlock(Unlock::dropping(&attempt, keys), limit).await.map(drop),
-            Settled::Verdict(unlock) => self.finish(attempt, unlock, limit).await,
+    /// Asks the anchor whether an attempt has committed, ends its locks accordingly, and returns the answer.
+    pub(crate) async fn resolve(&self, attempt: Attempt, keys: Vec<String>, limit: TimeLimit) -> Result<bool, KvError> {
+        match self.settle(attempt.anchor, Settle::Ask(attempt.clone()), limit).await? {
+            Settled::Verdict(None) => self.unlock(Unlock::dropping(&attempt, keys), limit).await.map(|_| false),
+            Settled::Verdict(unlock) => self.finish(attempt, unlock, limit).await.map(|()| true),
             _ => Err(mismatch()),
         }
     }
@@ -98,17 +96,28 @@ impl<K: KeyedValue> Driver<K> {
         while let Some(first) = unlock.keys.first() {
             // The root must not remember the failure of an attempt that has lost a lock.
             unlock.receipt.take_if(|_| !unlock.commits && !has_all);
-            let settled = self.settle(first, Settle::Unlock(unlock.clone()), limit).await?;
+            let settled = self.settle(KeyHash::of(first), Settle::Unlock(unlock.clone()), limit).await?;
             let Settled::Unlocked { rest, has_found_all } = settled else { return Err(mismatch()) };
             (unlock.keys, has_all) = (rest, has_all && has_found_all);
         }
         Ok(has_all)
     }
 
-    /// Sends a command even if its shard is overloaded, because other commands wait for it.
-    async fn settle(&self, key: &str, settle: Settle, limit: TimeLimit) -> Result<Settled, KvError> {
+    /// Sends a command without admission, and repeats it while its shard is overloaded, because others wait for it.
+    async fn settle(&self, hash: KeyHash, settle: Settle, limit: TimeLimit) -> Result<Settled, KvError> {
         let (command, read) = (ShardCommand::Settle(Box::new(settle)), unpack!(ShardReply::Settled(it) => *it));
-        self.dispatcher.command::<Shard<K>, _>(self.target(key), None, &command, limit, read).await
+        loop {
+            match self
+                .dispatcher
+                .command::<Shard<K>, _>(Target { hash, ..self.target("") }, None, &command, limit, read)
+                .await
+            {
+                Err(KvError::NotHappened(NotHappened::Overloaded { .. })) if limit.left() > OVERLOAD_PAUSE => {
+                    limit.pause(OVERLOAD_PAUSE).await;
+                }
+                settled => return settled,
+            }
+        }
     }
 }
 

@@ -81,7 +81,7 @@ struct DueTimeouts<K: KeyedValue> {
     more: bool,
     /// The group that has kept the tick from reaching further keys.
     blocking_group: Option<String>,
-    /// Whether a due key was left out, because it is locked or about to be.
+    /// Whether a due key was left out, because it has or gets a lock that should end soon.
     has_locked: bool,
 }
 
@@ -129,7 +129,7 @@ impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
                 {
                     Ok(Decision::Later)
                 }
-                ShardCommand::Run(run) if contention.is_locked(&run.key) => Ok(turn.wait_at_lock(run.key)),
+                ShardCommand::Run(run) if contention.is_locked(&run.key) => Ok(contention.wait(&run)),
                 ShardCommand::Run(_) if is_parked && loaded_bytes > MAX_LOADED_BYTES => Ok(Decision::Later),
                 ShardCommand::Run(run) => {
                     let applied = found.load(&table, &run.key);
@@ -303,7 +303,8 @@ impl<K: KeyedValue> Turn<'_, K> {
                 break;
             }
             if K::RUNS_ON_LEADER && (self.contention.is_locked(&key) || self.plan.lock().is_unknown(&key)) {
-                (has_locked, stuck) = (true, stuck + 1);
+                has_locked |= !self.contention.is_locked(&key) || self.contention.has_fresh_lock(&key, now);
+                stuck += 1;
                 continue;
             }
             let Some(record) = found.load(&table, &key) else { continue };

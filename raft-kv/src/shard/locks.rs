@@ -53,6 +53,13 @@ pub(crate) enum Overdue {
     Verdict(Attempt, Option<Unlock>),
 }
 
+impl Overdue {
+    pub(crate) fn attempt(&self) -> u128 {
+        let (Self::Locks(attempt, ..) | Self::Verdict(attempt, _)) = self;
+        attempt.id
+    }
+}
+
 /// Reads locks and verdicts. Rows outside the served range are left over from a move, and mean nothing.
 #[derive(Clone, Copy)]
 pub(super) struct Locks<'a>(pub(super) &'a Table);
@@ -74,7 +81,7 @@ impl Lock {
 
 impl Verdict {
     pub(super) fn row(attempt: &Attempt) -> Vec<u8> {
-        Space::Verdicts.key(KeyHash::of(&attempt.anchor), &attempt.id.to_be_bytes())
+        Space::Verdicts.key(attempt.anchor, &attempt.id.to_be_bytes())
     }
 }
 

@@ -4,10 +4,13 @@
 use rafted_value::{UpgradeError, decode, encode};
 
 use super::message::{Chunk, DueKey, Run, ShardCommand};
+use super::moves::Cursor;
 use super::transaction_messages::{Hop, HopStep};
 use super::version::{declared, format_of, join, reads_schema, schema_of, unknown};
 use crate::forms::{FORMAT, OLDEST_FORMAT, SHARD, TRANSACTIONS};
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
+use crate::rows::batch::RowBatch;
+use crate::rows::layout::Space;
 
 /// Implements `Value::upgrade_command`.
 pub(super) fn upgrade<K: KeyedValue>(version: u32, bytes: &[u8]) -> Result<ShardCommand<K::Command>, UpgradeError> {
@@ -32,7 +35,16 @@ pub(super) fn upgrade<K: KeyedValue>(version: u32, bytes: &[u8]) -> Result<Shard
 
 /// Implements `Value::downgrade_command`.
 pub(super) fn downgrade<K: KeyedValue>(version: u32, command: &ShardCommand<K::Command>) -> Option<Vec<u8>> {
-    let is_transaction = matches!(command, ShardCommand::Hop(_) | ShardCommand::Settle(_));
+    let is_transaction = match command {
+        // A shard that could not end locks must not get any.
+        ShardCommand::Install(chunk) if matches!(chunk.from, Cursor::Rows(_)) => {
+            let of_transaction = |row: &[u8]| {
+                row.first().is_some_and(|space| [Space::Locks as u8, Space::Verdicts as u8].contains(space))
+            };
+            RowBatch(chunk.keys.clone()).iter().any(|(row, _)| of_transaction(row))
+        }
+        command => matches!(command, ShardCommand::Hop(_) | ShardCommand::Settle(_)),
+    };
     let oldest = if is_transaction { SHARD.at(TRANSACTIONS.forms()) } else { OLDEST_FORMAT };
     let schema = schema_of(version).filter(|_| format_of(version) >= oldest)?;
     if schema == K::VERSION {

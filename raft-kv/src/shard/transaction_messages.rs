@@ -2,6 +2,7 @@
 
 use super::run_messages::{Once, Precondition};
 use crate::envelope::{Uncut, envelope};
+use crate::hash::KeyHash;
 
 rafted_value::messages! {
     /// The steps that a transaction has left. The shard of the first one runs as many as it can.
@@ -31,8 +32,8 @@ rafted_value::messages! {
         pub(crate) id: u128,
         /// The time and the id of the transaction's first attempt. The lower pair is older.
         pub(crate) age: (u64, u128),
-        /// The key of the last step.
-        pub(crate) anchor: String,
+        /// The hash of the last step's key. A verdict may outlive that key, so it must not contain its name.
+        pub(crate) anchor: KeyHash,
         /// The attempt cannot commit after this log time of the anchor's shard, in ms.
         pub(crate) deadline: u64,
         /// A lock's shard asks the anchor once the lock is this old, in ms.
@@ -70,7 +71,9 @@ rafted_value::messages! {
     /// The first step that has failed.
     pub struct Failure {
         pub(crate) place: u32,
-        /// The version that the step has seen. If the step has no reply, its precondition has failed.
+        /// Whether the step's command has run. Otherwise its precondition has failed.
+        pub(crate) has_run: bool,
+        /// The version that the step has seen.
         pub(crate) version: Option<u64>,
     }
 

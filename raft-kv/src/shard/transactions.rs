@@ -24,6 +24,7 @@
 //!
 //! Nothing here reads `KeyedValue::TRANSACTIONS`, because the replicas may run different releases of a user's program.
 
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
 use rafted_value::{Context, decode};
@@ -108,7 +109,7 @@ impl<K: KeyedValue> Transacting<'_, K> {
         let settled = match settle {
             Settle::Unlock(unlock) => self.unlock(unlock)?,
             Settle::Ask(attempt) => {
-                self.shard.moves.serves(KeyHash::of(&attempt.anchor))?;
+                self.shard.moves.serves(attempt.anchor)?;
                 let verdict = self.locks().verdict(&attempt);
                 if verdict.is_none() && now <= attempt.deadline {
                     self.write(&Verdict::row(&attempt), Some(&encoded(&Verdict { attempt, since: now, unlock: None })));
@@ -116,7 +117,7 @@ impl<K: KeyedValue> Transacting<'_, K> {
                 Settled::Verdict(verdict.and_then(|verdict| verdict.unlock))
             }
             Settle::Forget(attempt) => {
-                self.shard.moves.serves(KeyHash::of(&attempt.anchor))?;
+                self.shard.moves.serves(attempt.anchor)?;
                 let is_done = |verdict: Verdict| verdict.unlock.is_some() || now > attempt.deadline;
                 if self.locks().verdict(&attempt).is_some_and(is_done) {
                     self.write(&Verdict::row(&attempt), None);
@@ -170,8 +171,8 @@ impl<K: KeyedValue> Transacting<'_, K> {
     fn fail(&mut self, hop: Hop<K::Command>, mut results: Vec<StepResult>) -> ShardReply<K::Reply> {
         let Some(StepResult { at, result, .. }) = results.pop() else { return hopped(Vec::new(), HopEnd::Unsupported) };
         let (step, schema) = (&hop.steps[at as usize], schema_in::<K>(self.context));
-        let (failure, has_run) =
-            (Failure { place: step.place, version: result.basis }, step.precondition.holds(result.basis));
+        let has_run = step.precondition.holds(result.basis);
+        let failure = Failure { place: step.place, has_run, version: result.basis };
         let Outcome { reply, ran, load, .. } = read_outcome::<K>(self.context, result.outcome);
         let kept = Vec::from_iter(has_run.then_some(KeptStep { place: step.place, schema, reply }));
         let replies = Vec::from_iter(kept.iter().map(|kept| (kept.place, self.reply(schema, &kept.reply))));
@@ -214,7 +215,9 @@ impl<K: KeyedValue> Transacting<'_, K> {
             keep(&mut kept, KeptStep { place, schema, reply });
             all.push((key, version, tried, step));
         }
-        all.into_iter().for_each(|(key, version, tried, step)| self.store(&key, Some(version), tried, step));
+        must_succeed(context, || {
+            all.into_iter().for_each(|(key, version, tried, step)| self.store(&key, Some(version), tried, step))
+        });
         let receipt = once.map(|once| receipt(once, kept, None));
         let mut unlock = Unlock { commits: true, receipt, ..Unlock::dropping(&attempt, held) };
         if !unlock.keys.is_empty() {
@@ -247,7 +250,8 @@ impl<K: KeyedValue> Transacting<'_, K> {
                 continue;
             }
             if commits && let Some(postponed) = self.locks().postponed(&key) {
-                self.store_postponed(&key, first_version.map(|first| first + at as u64), postponed);
+                let version = first_version.map(|first| first + at as u64);
+                must_succeed(context, || self.store_postponed(&key, version, postponed));
             }
             self.write(&Lock::row(&key), None);
             // If an attempt has lost a lock, its failure may rest on a value that has changed since.
@@ -262,13 +266,15 @@ impl<K: KeyedValue> Transacting<'_, K> {
         let earlier = self.context.with_version(postponed.version);
         self.shard.parker().wake(KeyHash::of(key), key);
         let tried = self.try_result(&earlier, postponed.result);
-        let step = match earlier.is_hooked().then(|| upgrade::<K>(postponed.version, &postponed.command)) {
-            Some(Ok(ShardCommand::Run(run))) => Some(StepRan {
+        let for_hook = AssertUnwindSafe(|| {
+            let ShardCommand::Run(run) = upgrade::<K>(postponed.version, &postponed.command).ok()? else { return None };
+            Some(StepRan {
                 command: run.command,
-                reply: self.reply(schema_in::<K>(&earlier), &tried.outcome.reply),
-            }),
-            _ => None,
-        };
+                reply: read_reply::<K>(schema_in::<K>(&earlier), &tried.outcome.reply).ok()?,
+            })
+        });
+        // Only the leader runs these conversions, so their panics must not affect the key.
+        let step = earlier.is_hooked().then(|| catch_unwind(for_hook).ok()?).flatten();
         self.store(key, version, tried, step);
     }
 
@@ -317,6 +323,15 @@ impl<K: KeyedValue> Transacting<'_, K> {
     }
 }
 
+/// Stores results that have been tried. If the code of another release still panics, this stops the replica, because
+/// other keys or replicas already have their part of the transaction.
+fn must_succeed(context: &Context<'_>, store: impl FnOnce()) {
+    if let Err(panic) = catch_unwind(AssertUnwindSafe(store)) {
+        context.cannot_run("the value's code has panicked during the commit of a transaction: correct that code");
+        resume_unwind(panic);
+    }
+}
+
 fn hopped<R>(replies: Vec<(u32, R)>, end: HopEnd) -> ShardReply<R> {
     ShardReply::Hopped(Box::new(Hopped { replies, end }))
 }
@@ -330,17 +345,18 @@ fn keep(kept: &mut Option<Vec<KeptStep>>, step: KeptStep) {
 }
 
 fn receipt(once: Once, replies: Option<Vec<KeptStep>>, failure: Option<Failure>) -> Receipt {
-    let is_failure = failure.is_some();
-    let bytes = replies.map(|replies| encoded(&Kept { replies, failure }));
-    Receipt { once, is_failure, bytes: bytes.filter(|bytes| bytes.len() <= MAX_KEPT_REPLY_BYTES).unwrap_or_default() }
+    let encode = |replies| {
+        Some(encoded(&Kept { replies, failure: failure.clone() })).filter(|all| all.len() <= MAX_KEPT_REPLY_BYTES)
+    };
+    let bytes = replies.and_then(encode).or_else(|| failure.as_ref().and_then(|_| encode(Vec::new())));
+    Receipt { once, is_failure: failure.is_some(), bytes: bytes.unwrap_or_default() }
 }
 
 /// Returns the reply to the retry of a named transaction.
 fn repeat<K: KeyedValue>(hop: &Hop<K::Command>, verdict: requests::Verdict) -> ShardReply<K::Reply> {
-    // A failure without its reply must not look like a commit.
-    let (bytes, otherwise) = match verdict {
-        requests::Verdict::Ran(KeptReply::Reply { bytes, .. }) => (bytes, Refused::AlreadyDone),
-        requests::Verdict::Ran(KeptReply::Refusal { bytes, .. }) => (bytes, Refused::SerialTooOld),
+    let (bytes, mut is_failure) = match verdict {
+        requests::Verdict::Ran(KeptReply::Reply { bytes, .. }) => (bytes, false),
+        requests::Verdict::Ran(KeptReply::Refusal { bytes, .. }) => (bytes, true),
         requests::Verdict::Refused(refused) => return ShardReply::Refused(refused),
         _ => return ShardReply::Refused(Refused::AlreadyDone),
     };
@@ -348,11 +364,15 @@ fn repeat<K: KeyedValue>(hop: &Hop<K::Command>, verdict: requests::Verdict) -> S
         let reply = read_reply::<K>(Some(step.schema).filter(|schema| reads_schema::<K>(*schema))?, &step.reply);
         Some((step.place, reply.ok()?))
     };
-    let repeated = decode(&bytes).ok().and_then(|Kept { replies, failure }| {
-        let end = HopEnd::Ended { failure, unlock: Unlock::dropping(&hop.attempt, Vec::new()) };
-        Some(hopped(replies.into_iter().map(read).collect::<Option<_>>()?, end))
-    });
-    repeated.unwrap_or(ShardReply::Refused(otherwise))
+    if let Ok(Kept { replies, failure }) = decode(&bytes) {
+        is_failure = failure.is_some();
+        let lacks_reply = replies.is_empty() && failure.as_ref().is_some_and(|failure| failure.has_run);
+        if let Some(replies) = replies.into_iter().map(read).collect::<Option<_>>().filter(|_| !lacks_reply) {
+            return hopped(replies, HopEnd::Ended { failure, unlock: Unlock::dropping(&hop.attempt, Vec::new()) });
+        }
+    }
+    // A failure without its reply must not look like a commit.
+    ShardReply::Refused(if is_failure { Refused::SerialTooOld } else { Refused::AlreadyDone })
 }
 
 #[cfg(test)]

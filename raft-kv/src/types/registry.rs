@@ -20,7 +20,9 @@ use crate::keyspaces::shard_load::Sample;
 use crate::policy::Policy;
 use crate::routing::dispatcher::Dispatcher;
 use crate::routing::transactions::Driver;
-use crate::shard::{Phase, Shard, ShardActivity, ShardId, ShardMemory, ShardStats, has_format, written_version};
+use crate::shard::{
+    Overdue, Phase, Shard, ShardActivity, ShardId, ShardMemory, ShardStats, has_format, written_version,
+};
 use crate::types::hold::Hold;
 use crate::types::hook::{KeyedHook, ShardHook};
 use crate::types::led_shard::LedShard;
@@ -69,9 +71,14 @@ pub(crate) trait KeyedType: Send + Sync {
     /// Returns a future that runs the due timeouts of a shard; `None` if no timeout is due, or if this node does not
     /// lead the shard. This method blocks while a command runs, so call it only where blocking is allowed.
     fn timeouts(&self, fleet: &Fleet, group: &str, is_draft: bool, hold: &Hold) -> Option<BoxFuture<()>>;
-    /// Returns a future that finishes the overdue transactions of a shard that this node leads; `None` if it has none.
+    /// Returns a future for each overdue transaction of a shard that this node leads, with a name for that job.
     /// This method blocks while a command runs, so call it only where blocking is allowed.
-    fn recovery(&self, fleet: &Fleet, group: &str, dispatcher: &Arc<Dispatcher>) -> Option<BoxFuture<()>>;
+    fn recovery(
+        &self,
+        fleet: &Fleet,
+        group: &str,
+        dispatcher: &Arc<Dispatcher>,
+    ) -> Option<Vec<(String, BoxFuture<()>)>>;
 
     /// Returns [`Shard::memory`] of a replica, which need not be the leader. This method blocks while a command
     /// runs, so call it only where blocking is allowed.
@@ -285,13 +292,22 @@ impl<K: KeyedValue> KeyedType for Typed<K> {
         }))
     }
 
-    fn recovery(&self, fleet: &Fleet, group: &str, dispatcher: &Arc<Dispatcher>) -> Option<BoxFuture<()>> {
+    fn recovery(
+        &self,
+        fleet: &Fleet,
+        group: &str,
+        dispatcher: &Arc<Dispatcher>,
+    ) -> Option<Vec<(String, BoxFuture<()>)>> {
         let led = fleet.led::<Shard<K>>(group)?;
         let now = led.latest_log_time();
         let overdue = led.read(|shard, _| shard.overdue(now)).filter(|overdue| !overdue.is_empty())?;
         let id = ShardId::of_group(group)?.keyspace;
         let route = dispatcher.routing.all().into_iter().find(|route| route.id == id)?;
-        Some(Box::pin(Driver::<K>::new(dispatcher.clone(), route).recover(overdue)))
+        let job = |overdue: Overdue| {
+            let name = format!("{group} {}", overdue.attempt());
+            (name, Box::pin(Driver::<K>::new(dispatcher.clone(), route.clone()).recover(overdue)) as BoxFuture<()>)
+        };
+        Some(overdue.into_iter().map(job).collect())
     }
 
     fn memory(&self, replica: &LocalReplica) -> Option<ShardMemory> {

@@ -2,6 +2,7 @@
 
 mod bank;
 mod checker;
+mod releases;
 mod account;
 
 use std::sync::Arc;
@@ -11,7 +12,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use raft_kv::request::AtomicStep;
-use raft_kv::{ALL_GROUPS, AtomicError, KeyEvent, KeyedHook, KeyedTypes, Keyspace, Kv, KvError, Precondition, step};
+use raft_kv::{
+    ALL_GROUPS, AtomicError, KeyEvent, KeyedHook, KeyedTypes, KeyedValue, Keyspace, Kv, KvError, Precondition, step,
+};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
@@ -35,7 +38,7 @@ async fn open(world: &World, count: u32) -> (Vec<Kv>, Keyspace<Account>) {
 }
 
 /// Returns keys that are in different shards.
-fn apart<const N: usize>(accounts: &Keyspace<Account>) -> [String; N] {
+fn apart<const N: usize>(accounts: &Keyspace<impl KeyedValue>) -> [String; N] {
     let mut keys = Vec::<String>::new();
     for key in (0..1_000).map(|number| format!("k{number}")) {
         if keys.len() < N && keys.iter().all(|other| accounts.group_of(other) != accounts.group_of(&key)) {

@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use rafted_value::awaited;
 use rafted_value::error::{NotHappened, UnknownOutcome};
-use tokio::time::Instant;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
 
 use super::{IdempotencyKey, Keyspace, refusal_error, remembered_for};
 use crate::error::{KvError, check_key, interrupted, malformed};
 use crate::forms::TRANSACTIONS;
-use crate::hash::fingerprint;
+use crate::hash::{KeyHash, fingerprint};
 use crate::keyed_value::KeyedValue;
 use crate::routing::dispatcher::{MIN_TIME_FOR_RETRY, unpack};
 use crate::routing::request::{DEFAULT_TIMEOUT, TimeLimit};
@@ -150,10 +151,14 @@ impl<K: KeyedValue> AtomicRequest<K> {
         }
         let keys = Vec::from_iter(steps.iter().map(|step| step.key.clone()));
         // With the keys in the fingerprint, no command and no other transaction gets this one's replies.
-        let with_keys = |once: &Once| Once {
-            fingerprint: fingerprint(format!("{} {keys:?}", once.fingerprint).as_bytes()),
-            ..once.clone()
+        let with_keys = |once: &Once| {
+            let mut bytes = once.fingerprint.to_le_bytes().to_vec();
+            keys.iter().for_each(|key| bytes.extend((key.len() as u32).to_le_bytes().into_iter().chain(key.bytes())));
+            Once { fingerprint: fingerprint(&bytes), ..once.clone() }
         };
+        if once.as_ref().is_some_and(|once| once.own_client() != once.client) {
+            return Err(malformed("a transaction can have only one name: leave out `IdempotencyKey::or`").into());
+        }
         let stored_once = once.as_ref().map(|once| remembered_for(with_keys(once), *keep)).transpose()?;
         let driver = Arc::new(Driver::new(keyspace.dispatcher.clone(), keyspace.route(limit).await?));
         let steps = self.steps.into_iter().zip(0..);
@@ -222,7 +227,7 @@ impl<K: KeyedValue> Transaction<K> {
             let attempt = Attempt {
                 id,
                 age: *age.get_or_insert((now.as_millis(), id)),
-                anchor: self.keys.last().cloned().unwrap_or_default(),
+                anchor: KeyHash::of(&self.keys[self.keys.len() - 1]),
                 deadline: now.as_millis().max(anchor_time) + (lease + DEADLINE_MARGIN).as_millis() as u64,
                 lease_ms: lease.as_millis() as u64,
             };
@@ -235,7 +240,7 @@ impl<K: KeyedValue> Transaction<K> {
                 Ok(HopEnd::Ended { failure: None, unlock }) => return self.finish(hop.attempt, unlock, replies).await,
                 Ok(HopEnd::Ended { failure: Some(failure), unlock }) => {
                     // The root may remember the failure, but no value changes whatever becomes of this unlock.
-                    if self.driver.unlock(unlock, self.limit).await? {
+                    if self.unlock(unlock, None).await? {
                         return Err(self.error_of(failure, replies));
                     }
                     lease = MAX_LEASE.min(2 * lease);
@@ -245,13 +250,20 @@ impl<K: KeyedValue> Transaction<K> {
                         (anchor_time, lease) = (time, MAX_LEASE.min(2 * lease));
                     }
                     // If this fails, the locks end with their leases.
-                    let _ = self.driver.unlock(abort, self.limit).await;
+                    let _ = self.unlock(abort, None).await;
                 }
                 // Any hop may have been the one that commits, so only the anchor can end the locks now.
                 Err(error) if error.is_unknown() => return Err(error.into()),
+                // A hop also fails if it has run, but its reply cannot be written in this program's version.
+                Err(error @ KvError::Failed(_)) if !abort.keys.is_empty() => {
+                    return Err(match self.driver.resolve(hop.attempt, abort.keys, self.limit).await {
+                        Ok(false) => error.into(),
+                        Ok(true) => interrupted("the transaction has committed", error).into(),
+                        Err(_) => interrupted("the transaction may have committed", error).into(),
+                    });
+                }
                 end => {
-                    let driver = self.driver.clone();
-                    tokio::spawn(async move { driver.unlock(abort, TimeLimit::new(DEFAULT_TIMEOUT)).await });
+                    let _ = self.unlock(abort, None).await;
                     let reason =
                         "the shard runs commands on all replicas: give all nodes a program with `RUNS_ON_LEADER`";
                     return Err(end.err().unwrap_or_else(|| malformed(reason)).into());
@@ -305,15 +317,31 @@ impl<K: KeyedValue> Transaction<K> {
 
     /// Ends the locks of a transaction that has committed. The caller gets the replies only after all changes.
     async fn finish(&self, attempt: Attempt, unlock: Unlock, mut replies: Vec<(u32, K::Reply)>) -> Replies<K> {
-        if !unlock.keys.is_empty() {
-            let unlocked = self.driver.unlock(unlock, self.limit).await;
-            unlocked
-                .map_err(|error| interrupted("the transaction has committed, but some keys are still locked", error))?;
-            let driver = self.driver.clone();
-            tokio::spawn(async move { driver.forget(attempt, TimeLimit::new(DEFAULT_TIMEOUT)).await });
-        }
+        let unlocked = self.unlock(unlock, Some(attempt)).await;
+        unlocked
+            .map_err(|error| interrupted("the transaction has committed, but some keys are still locked", error))?;
         replies.sort_by_key(|(place, _)| *place);
         Ok(replies.into_iter().map(|(_, reply)| reply).collect())
+    }
+
+    /// Ends locks, and then deletes the verdict of `committed`. This continues after the caller's timeout, because other
+    /// callers wait for the keys. Returns whether all locks were still there.
+    async fn unlock(&self, unlock: Unlock, committed: Option<Attempt>) -> Result<bool, KvError> {
+        if unlock.keys.is_empty() {
+            return Ok(true);
+        }
+        let (driver, (done, unlocked)) = (self.driver.clone(), oneshot::channel());
+        let limit = TimeLimit::new(DEFAULT_TIMEOUT.max(self.limit.left()));
+        tokio::spawn(async move {
+            let unlocked = driver.unlock(unlock, limit).await;
+            let committed = committed.filter(|_| unlocked.is_ok());
+            let _ = done.send(unlocked);
+            if let Some(attempt) = committed {
+                let _ = driver.forget(attempt, TimeLimit::new(DEFAULT_TIMEOUT)).await;
+            }
+        });
+        let unlocked = timeout_at(self.limit.deadline, unlocked).await.ok().and_then(Result::ok);
+        unlocked.unwrap_or(Err(UnknownOutcome::Timeout(self.limit.timeout).into()))
     }
 
     /// Replaces the numbers of this crate's formats in a refusal.
@@ -327,7 +355,11 @@ impl<K: KeyedValue> Transaction<K> {
         }
     }
 
-    fn error_of(&self, Failure { place, version }: Failure, replies: Vec<(u32, K::Reply)>) -> AtomicError<K::Reply> {
+    fn error_of(
+        &self,
+        Failure { place, version, .. }: Failure,
+        replies: Vec<(u32, K::Reply)>,
+    ) -> AtomicError<K::Reply> {
         let key = self.keys.get(place as usize).cloned().unwrap_or_default();
         match replies.into_iter().find(|(own, _)| *own == place) {
             Some((_, reply)) => AtomicError::Refused { key, reply },

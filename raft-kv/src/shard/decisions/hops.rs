@@ -9,7 +9,8 @@ use std::collections::{HashMap, HashSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use rafted_value::{Candidate, Decision, Round, Table};
+use rafted_value::versioned_types::wire::with_encoded;
+use rafted_value::{Candidate, Decision, LogTime, Round, Table, Wire};
 
 use super::{Command, InTime, Turn};
 use crate::hash::{HashRange, KeyHash};
@@ -24,9 +25,10 @@ use crate::shard::schema_upgrade::downgrade;
 use crate::shard::transaction_messages::{Hop, HopStep, Settle};
 use crate::shard::version::schema_in;
 
-/// The maximum number of commands that wait for locks in one shard. Further ones are sent back, and their senders retry.
-/// Otherwise they could fill the shard's queue, and keep the unlocks out.
+/// The maximum number and size of the commands that wait for locks in one shard. Further ones are refused, and their
+/// senders retry. Otherwise they could fill the shard's queue, and keep the unlocks out.
 const MAX_WAITING: usize = 256;
+const MAX_WAITING_BYTES: usize = 8 << 20;
 /// A hop ends before the step with which its results would exceed this size.
 const MAX_HOP_BYTES: usize = 4 << 20;
 /// How long `Settle::HoldBack` delays new transactions across shards, unless the pause comes first.
@@ -37,7 +39,8 @@ const HELD_BACK_FOR: Duration = Duration::from_secs(1);
 pub(super) struct Contention {
     served: Option<HashRange>,
     locks: Option<Table>,
-    waiting: Cell<usize>,
+    /// The number and the size of the waiting commands.
+    waiting: Cell<(usize, usize)>,
     /// The keys of waiting transactions. New transactions queue behind these, so that none overtakes them for ever.
     reserved: RefCell<HashSet<String>>,
     /// For each key that transactions with locks need in this round, the age of the oldest. If a younger transaction
@@ -75,22 +78,33 @@ impl Contention {
         self.served.is_some_and(|served| served.contains(KeyHash::of(key)))
     }
 
-    /// Counts a waiting command. Returns whether it may wait.
-    fn has_room(&self) -> bool {
-        self.waiting.replace(self.waiting.get() + 1) < MAX_WAITING
+    /// Whether the key has a lock that should end soon.
+    pub(super) fn has_fresh_lock(&self, key: &str, now: LogTime) -> bool {
+        self.lock(key).is_some_and(|lock| !lock.is_overdue(now))
+    }
+
+    /// Whether a transaction of this age must leave the key to one that waits for it, or to an older one.
+    fn is_wanted(&self, key: &str, age: (u64, u128)) -> bool {
+        self.reserved.borrow().contains(key) || self.claims.get(key).is_some_and(|oldest| *oldest < age)
+    }
+
+    /// Lets a command wait for a later round, if there is room.
+    pub(super) fn wait<C>(&self, command: &impl Wire) -> Decision<C> {
+        let (count, bytes) = self.waiting.get();
+        let fits = |size: &usize| count == 0 || bytes + size <= MAX_WAITING_BYTES;
+        let Some(size) = (count < MAX_WAITING).then(|| with_encoded(command, <[u8]>::len).unwrap_or(0)).filter(fits)
+        else {
+            return Decision::Elsewhere(format!(
+                "{count} commands with {bytes} bytes already wait for locked keys; retry, and make the busiest key the \
+                 last step of its transactions"
+            ));
+        };
+        self.waiting.set((count + 1, bytes + size));
+        Decision::Later
     }
 }
 
 impl<K: KeyedValue> Turn<'_, K> {
-    /// Decides a user's command on a locked key.
-    pub(super) fn wait_at_lock(&self, key: String) -> Decision<Command<K>> {
-        if self.contention.has_room() {
-            return Decision::Later;
-        }
-        // No replica accepts this result. Without a result, the replicas might run the command themselves.
-        self.results(vec![KeyResult { key, basis: None, version: 0, outcome: Err(String::new()) }], false)
-    }
-
     pub(super) fn decide_settle(&self, settle: Settle) -> Decision<Command<K>> {
         let mut plan = self.plan.lock();
         match settle {
@@ -115,9 +129,9 @@ impl<K: KeyedValue> Turn<'_, K> {
         };
         let front = hop.steps.iter().take_while(|step| self.contention.serves(&step.key)).count();
         match self.find_obstacle(&hop, front) {
-            Some(HopResult::Wait) if front > 0 && self.contention.has_room() => Ok(Decision::Later),
+            Some(HopResult::Wait) if front > 0 => Ok(self.contention.wait(&hop)),
             Some(obstacle) => Ok(self.round.result(encoded(&obstacle))),
-            None => self.run_steps(rules, hop.steps, front),
+            None => self.run_steps(rules, hop, front),
         }
     }
 
@@ -127,20 +141,21 @@ impl<K: KeyedValue> Turn<'_, K> {
         if front == 0 || (is_first && front < hop.steps.len() && self.round.monotonic() < plan.holds_back_until) {
             return Some(HopResult::Wait);
         }
-        let (keys, mut reserved) =
-            (hop.steps[..front].iter().map(|step| &step.key), self.contention.reserved.borrow_mut());
+        let (contention, keys) = (self.contention, hop.steps[..front].iter().map(|step| &step.key));
         let locks = Vec::from_iter(keys.clone().filter_map(|key| self.contention.lock(key)));
         if !is_first && locks.iter().any(|lock| lock.attempt.age <= hop.attempt.age) {
             return Some(HopResult::Yield);
         }
-        let is_claimed = |key| self.contention.claims.get(key).is_some_and(|oldest| *oldest < hop.attempt.age);
-        let comes_later = |key| is_first && (reserved.contains(key) || (front < hop.steps.len() && is_claimed(key)));
-        if locks.is_empty() && !keys.clone().any(|key| plan.is_unknown(key) || comes_later(key)) {
+        let comes_later = |key: &str| match front < hop.steps.len() {
+            true => contention.is_wanted(key, hop.attempt.age),
+            false => contention.reserved.borrow().contains(key),
+        };
+        if locks.is_empty() && !keys.clone().any(|key| plan.is_unknown(key) || (is_first && comes_later(key))) {
             return None;
         }
         // An overdue lock may stay for long, and must not block the other keys of its waiters.
         if !locks.iter().any(|lock| lock.is_overdue(now)) {
-            reserved.extend(keys.cloned());
+            contention.reserved.borrow_mut().extend(keys.cloned());
         }
         Some(HopResult::Wait)
     }
@@ -150,7 +165,7 @@ impl<K: KeyedValue> Turn<'_, K> {
     fn run_steps(
         &self,
         rules: &dyn Transactions<K>,
-        steps: Vec<HopStep<K::Command>>,
+        Hop { steps, attempt, .. }: Hop<K::Command>,
         front: usize,
     ) -> InTime<Decision<Command<K>>> {
         let read = |shard: &Shard<K>| {
@@ -163,18 +178,21 @@ impl<K: KeyedValue> Turn<'_, K> {
         for (at, (step, found)) in steps.into_iter().zip(found).enumerate() {
             let (overtakes, precondition) = (at >= front, step.precondition);
             let is_free = |key| self.contention.serves(key) && !self.contention.is_locked(key);
-            if overtakes && (at + 1 == count || !is_free(&step.key)) {
+            if overtakes
+                && (at + 1 == count || !is_free(&step.key) || self.contention.is_wanted(&step.key, attempt.age))
+            {
                 continue;
             }
-            let (has_late, before) = {
+            let (has_late, is_running, before) = {
                 let mut plan = self.plan.lock();
                 plan.refresh_rows(self.round.number(), &step.key, &found, &table);
-                (plan.calls.has_late(&step.key), plan.save(&step.key))
+                (plan.calls.has_late(&step.key), plan.calls.is_busy_with(&step.key, self.id), plan.save(&step.key))
             };
             let (command, planned) = turn.run_step(step, &found)?;
             let mut result = match planned {
                 Planned::Result(result) => *result,
-                _ if overtakes => continue,
+                // A later hop has another id, so it could not use the result of a slow call that this one has begun.
+                _ if overtakes && !is_running => continue,
                 undecided => {
                     self.plan.lock().restore(undo);
                     return Ok(match undecided {

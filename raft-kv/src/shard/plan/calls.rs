@@ -103,6 +103,11 @@ impl<K: KeyedValue> Calls<K> {
         }
     }
 
+    /// Whether a call for this command keeps the key busy.
+    pub(crate) fn is_busy_with(&self, key: &str, id: u128) -> bool {
+        self.0.iter().any(|busy| *busy.key == *key && busy.id == id)
+    }
+
     /// Whether a late result is waiting for the key.
     pub(crate) fn has_late(&self, key: &str) -> bool {
         self.0.iter().any(|busy| *busy.key == *key && busy.late.is_some())

@@ -43,7 +43,7 @@ impl KeyedValue for Number {
 struct Replica(Shard<Number>, u64);
 
 fn attempt(id: u128) -> Attempt {
-    Attempt { id, age: (0, id), anchor: "anchor".to_owned(), deadline: DEADLINE, lease_ms: 1_000 }
+    Attempt { id, age: (0, id), anchor: KeyHash::of("anchor"), deadline: DEADLINE, lease_ms: 1_000 }
 }
 
 fn name() -> Once {
@@ -288,5 +288,6 @@ fn the_stored_forms_of_transactions_are_unchanged() {
         352 bytes, c2f8edbaeec4cfd4
         205 bytes, 3391f91c77ec1589
         309 bytes, a3e3195224896f59
-    "#]].assert_eq(&String::from_iter(lines));
+    "#]]
+    .assert_eq(&String::from_iter(lines));
 }
