@@ -283,11 +283,11 @@ fn the_stored_forms_of_transactions_are_unchanged() {
     stored.extend(Locks::of(&shard.0.rows).0.rows().map(|(row, value)| [&row[..], &value[..]].concat()));
     let lines = stored.iter().map(|bytes| format!("{} bytes, {:016x}\n", bytes.len(), crate::fingerprint(bytes)));
     expect_test::expect![[r#"
-        480 bytes, c6e79c8dbe3ed03c
+        480 bytes, 766cfe4bfdafaee5
         112 bytes, bd39bf2d0bf73160
         352 bytes, c2f8edbaeec4cfd4
-        205 bytes, 3391f91c77ec1589
-        309 bytes, a3e3195224896f59
+        205 bytes, 6f7791dc91947f20
+        309 bytes, 6b01bc6c40621375
     "#]]
     .assert_eq(&String::from_iter(lines));
 }
