@@ -2,6 +2,7 @@
 //!
 //! The nodes may have stopped during a move, or at different times. So each hash is read from the shard with the latest
 //! tenure for it. If a replica of that shard cannot supply a key, the next replica is tried.
+//! Transactions that have committed are finished first.
 
 use std::any::Any;
 use std::cmp::Reverse;
@@ -9,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
+use itertools::Itertools as _;
 use rafted_value::salvage::{Salvage, Salvaged, take_incomplete_reads};
 use rafted_value::{Context, Value as _};
 
@@ -18,7 +20,7 @@ use crate::keyspaces::{KeyspaceState, Keyspaces, KeyspacesAnswer, KeyspacesQuery
 use crate::policy::Policy;
 use crate::routing::dispatcher::KEYSPACES_GROUP;
 use crate::rows::batch::RowBatch;
-use crate::shard::{Doubts, KeyRemains, Shard, ShardId};
+use crate::shard::{Commits, Doubts, KeyRemains, Shard, ShardId};
 use crate::types::registry::SHARD_TYPE_PREFIX;
 
 /// A keyspace that the directories know of.
@@ -82,14 +84,31 @@ impl SalvagedKeyspace {
     ) -> io::Result<()> {
         let mut groups = Vec::from_iter(&self.groups);
         let replicas = |group| salvage.values::<Shard<K>, Doubts>(group, environment.clone());
+        let mut commits = Commits::default();
         // This sort rebuilds nothing if there is only one shard.
-        groups.sort_by_cached_key(|&group| Reverse(replicas(group).next().and_then(|first| first.value.last_tenure())));
+        groups.sort_by_cached_key(|&group| {
+            let first = replicas(group).next().inspect(|first| commits.add(&first.value));
+            Reverse(first.and_then(|first| first.value.last_tenure()))
+        });
         let mut taken = Vec::<HashRange>::new();
-        for group in groups {
+        for &group in &groups {
             let mut further = replicas(group);
-            let Some(first) = further.next() else { continue };
+            let Some(mut first) = further.next() else { continue };
+            if groups.len() == 1 {
+                commits.add(&first.value);
+            }
+            let finish = |Salvaged { value, observer, log_time, .. }: &mut Replica<K>| {
+                commits.finish(value, &Context::new(*log_time, 0, environment.as_deref()), observer);
+            };
+            finish(&mut first);
+            let mut further = further.update(finish);
             let Some(range) = first.value.last_tenure().map(|tenure| tenure.range) else { continue };
             let is_wanted = |hash| range.contains(hash) && !taken.iter().any(|newer| newer.contains(hash));
+            for key in Commits::unfinished(&first.value, range).filter(|key| is_wanted(KeyHash::of(key))) {
+                let reason =
+                    "a transaction had locked it, and no commit could be applied, so its earlier value is saved";
+                salvage.add_loss(&format!("the key {key:?} of {}", self.name), reason);
+            }
             let mut shard = ShardReader { replicas: vec![first], further: &mut further, range, environment };
             shard.read(&is_wanted, visitor, &|reason| salvage.add_loss(group, reason))?;
             taken.push(range);

@@ -140,7 +140,7 @@ pub use self::requests::{
     MAX_REQUEST_NAMES_PER_KEY, MIN_KEPT_FOR, PROGRAM, Position, SavedReply, TEXT, WINDOW, saved_parents,
 };
 pub use self::rules::keeps_counters;
-pub(crate) use self::salvaging::{Doubts, KeyRemains};
+pub(crate) use self::salvaging::{Commits, Doubts, KeyRemains};
 pub(crate) use self::saved_types::check_saved_types;
 pub(crate) use self::search_messages::{EntryPage, IndexAnswer, IndexQuery, KeySet};
 pub use self::search_messages::{GroupProgress, Hit, IndexedKey, IndexedKeys, KeyAnswer, Search};

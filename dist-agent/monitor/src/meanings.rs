@@ -92,6 +92,12 @@ const NODE: &[Metric] = &[
     ("raft_fleet_problems", Gauge, "`severity`: `critical`, `warning`",
         "problems of nodes, groups and this node's replicas"),
     ("raft_kv_shards", Gauge, "", "shards of all keyspaces, as this node knows them"),
+    ("raft_kv_transactions_total", Counter, "`outcome`: `committed`, `refused`, `contended`, `unknown`, `failed`",
+        "transactions that this process has sent"),
+    ("raft_kv_transaction_restarts_total", Counter, "",
+        "transactions that gave up or lost their locks, and began again"),
+    ("raft_kv_transaction_recoveries_total", Counter, "",
+        "tries of this node to finish a transaction whose sender is slow or gone"),
     ("raft_fleet_disk_faults", Gauge, "`node`; `state`: `hung`, `full`, `failed`",
         "1 for each node whose disk hangs, is full, or has failed in the last ten minutes"),
     ("process_cpu_seconds_total", Counter, "", "processor time that the process has used"),
@@ -197,6 +203,8 @@ mod tests {
             "batched-comm/src/stats.rs",
             "raft-fleet/src/fleet/health.rs",
             "raft-kv/src/kv.rs",
+            "raft-kv/src/kv/keyspace/atomic.rs",
+            "raft-kv/src/routing/transactions.rs",
         ];
         sources.extend(lower.map(|path| folder.join("..").join(path)));
         let texts = Vec::from_iter(sources.iter().map(|path| std::fs::read_to_string(path).unwrap()));

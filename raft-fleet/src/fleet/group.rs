@@ -208,6 +208,12 @@ impl<V: Value> LedReplica<V> {
         self.hosted.replica.applied()
     }
 
+    /// Sets a critical problem of the group, or clears it with `None`. [`Fleet::health`](crate::Fleet::health) shows it
+    /// while this node leads the group.
+    pub fn report(&self, code: &'static str, message: Option<String>) {
+        self.hosted.replica.report(code, message);
+    }
+
     /// Calls `read` with the local replica's value, which may lag behind the committed log. Returns `None` if the
     /// group's value is not of type `V`. Commands are blocked while `read` runs, so keep it short.
     pub fn read<T>(&self, read: impl FnOnce(&V, &Context<'_>) -> T) -> Option<T> {

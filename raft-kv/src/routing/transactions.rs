@@ -18,7 +18,7 @@ use crate::hash::KeyHash;
 use crate::keyed_value::KeyedValue;
 use crate::shard::{Attempt, Overdue, Settle, Settled, Shard, ShardCommand, ShardReply, Unlock};
 
-/// If a lock of this age cannot be ended, the node logs a warning, in ms.
+/// Health reports a lock of this age, in ms.
 const REPORTED_AGE_MS: u64 = 10_000;
 const OVERLOAD_PAUSE: Duration = Duration::from_millis(10);
 
@@ -59,6 +59,7 @@ impl<K: KeyedValue> Driver<K> {
     /// Finishes a transaction whose driver is slow or gone. After a failure, the next tick tries again.
     pub(crate) async fn recover(self, overdue: Overdue) {
         let limit = TimeLimit::new(DEFAULT_TIMEOUT);
+        metrics::counter!("raft_kv_transaction_recoveries_total").increment(1);
         match overdue {
             Overdue::Verdict(attempt, unlock) => drop(self.finish(attempt, unlock, limit).await),
             Overdue::Locks(attempt, keys, age_ms) => {
@@ -119,6 +120,20 @@ impl<K: KeyedValue> Driver<K> {
             }
         }
     }
+}
+
+/// Describes the locks of a shard that recovery has not ended for long.
+pub(crate) fn describe_stuck(group: &str, overdue: &[Overdue]) -> Option<String> {
+    let stuck = overdue.iter().filter_map(|overdue| match overdue {
+        Overdue::Locks(_, keys, age_ms) if *age_ms >= REPORTED_AGE_MS => Some((age_ms / 1_000, keys)),
+        _ => None,
+    });
+    let (count, (seconds, keys)) = (stuck.clone().map(|(_, keys)| keys.len()).sum::<usize>(), stuck.max()?);
+    Some(format!(
+        "in {group}, the key {:?} has been locked for {seconds} s, so its commands and queries fail. Keys with such a \
+         lock: {count}. Another shard of the transaction does not answer: start the missing nodes, or recover that shard",
+        keys.first()?
+    ))
 }
 
 fn mismatch() -> KvError {

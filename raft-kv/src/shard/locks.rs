@@ -116,6 +116,16 @@ impl<'a> Locks<'a> {
         (self.rows(Space::Locks, range).len(), self.rows(Space::Verdicts, range).len())
     }
 
+    /// Returns the locked keys of this range.
+    pub(super) fn keys(self, range: HashRange) -> impl Iterator<Item = String> {
+        self.rows(Space::Locks, range).into_iter().map(|(row, _)| key_of(&row))
+    }
+
+    /// Returns the unlock of each attempt that has committed in this range.
+    pub(super) fn commits(self, range: HashRange) -> impl Iterator<Item = Unlock> {
+        self.rows(Space::Verdicts, range).into_iter().filter_map(|(_, bytes)| decoded::<Verdict>(&bytes).unlock)
+    }
+
     /// Whether a locked key of this range begins with `prefix`.
     pub(super) fn has_prefix(self, range: HashRange, prefix: &str) -> bool {
         self.rows(Space::Locks, range).iter().any(|(row, _)| row[PREFIX_BYTES..].starts_with(prefix.as_bytes()))
@@ -128,7 +138,7 @@ impl<'a> Locks<'a> {
             let lock: Lock = decoded(split(&bytes).0);
             if lock.is_overdue(now) {
                 let (_, keys) = locks.entry(lock.attempt.id).or_insert((lock, Vec::new()));
-                keys.push(String::from_utf8_lossy(&row[PREFIX_BYTES..]).into_owned());
+                keys.push(key_of(&row));
             }
         }
         let now = now.as_millis();
@@ -158,6 +168,10 @@ pub(super) fn encoded(value: &impl Wire) -> Vec<u8> {
 
 fn decoded<T: Wire>(bytes: &[u8]) -> T {
     decode(bytes).expect("only this module writes these rows, and snapshots have checksums")
+}
+
+fn key_of(lock_row: &[u8]) -> String {
+    String::from_utf8_lossy(&lock_row[PREFIX_BYTES..]).into_owned()
 }
 
 fn split(lock: &[u8]) -> (&[u8], &[u8]) {

@@ -9,11 +9,13 @@ use rafted_value::{Context, LogTime, Table};
 
 use super::Shard;
 use super::backup_messages::{Entry, Import};
+use super::locks::Locks;
 use super::message::{Precondition, RequestCursor, ShardCommand};
 use super::moves::Tenure;
 use super::parking::{is_index, names};
 use super::requests::save_requests;
-use super::transaction_messages::Settle;
+use super::transaction_messages::{Settle, Unlock};
+use super::transactions::Transacting;
 use crate::hash::{HashRange, KeyHash};
 use crate::history::time_of_version;
 use crate::index::layout::belongs_to_indexes;
@@ -93,6 +95,41 @@ impl<K: KeyedValue> Shard<K> {
     pub(crate) fn last_tenure(&self) -> Option<Tenure> {
         let ownership = self.moves.ownership();
         Some(Tenure { since: ownership.since()?, range: ownership.own_range()? })
+    }
+}
+
+/// The transactions that have committed, but may still have locks in other shards.
+#[derive(Default)]
+pub(crate) struct Commits(Vec<Unlock>);
+
+impl Commits {
+    pub(crate) fn add<K: KeyedValue>(&mut self, shard: &Shard<K>) {
+        let range = shard.last_tenure().map(|tenure| tenure.range);
+        self.0.extend(range.into_iter().flat_map(|range| Locks::of(&shard.rows).commits(range)));
+    }
+
+    /// Stores the results that these transactions have postponed in a shard.
+    pub(crate) fn finish<K: KeyedValue>(&self, shard: &mut Shard<K>, context: &Context<'_>, doubts: &mut Doubts) {
+        for Unlock { attempt, keys, commits, receipt } in &self.0 {
+            for key in keys {
+                if !Locks::of(&shard.rows).has(key) {
+                    continue;
+                }
+                let receipt = receipt.clone().filter(|_| keys.last() == Some(key));
+                let unlock = Unlock { attempt: *attempt, keys: vec![key.clone()], commits: *commits, receipt };
+                take_incomplete_reads(shard.table());
+                // A shard that was handing the key over refuses, so the key stays locked.
+                let _ = Transacting { shard, context }.settle(Settle::Unlock(unlock));
+                if !take_incomplete_reads(shard.table()).iter().all(|row| belongs_to_indexes(row)) {
+                    doubts.keys.insert(key.clone());
+                }
+            }
+        }
+    }
+
+    /// Returns the keys that are still locked. They have their values from before their transactions.
+    pub(crate) fn unfinished<K: KeyedValue>(shard: &Shard<K>, range: HashRange) -> impl Iterator<Item = String> {
+        Locks::of(&shard.rows).keys(range)
     }
 }
 

@@ -19,7 +19,7 @@ use crate::keyspaces::Keyspaces;
 use crate::keyspaces::shard_load::Sample;
 use crate::policy::Policy;
 use crate::routing::dispatcher::Dispatcher;
-use crate::routing::transactions::Driver;
+use crate::routing::transactions::{Driver, describe_stuck};
 use crate::shard::{
     Overdue, Phase, Shard, ShardActivity, ShardId, ShardMemory, ShardStats, has_format, written_version,
 };
@@ -72,6 +72,7 @@ pub(crate) trait KeyedType: Send + Sync {
     /// lead the shard. This method blocks while a command runs, so call it only where blocking is allowed.
     fn timeouts(&self, fleet: &Fleet, group: &str, is_draft: bool, hold: &Hold) -> Option<BoxFuture<()>>;
     /// Returns a future for each overdue transaction of a shard that this node leads, with a name for that job.
+    /// Also reports the locks that last to health.
     /// This method blocks while a command runs, so call it only where blocking is allowed.
     fn recovery(
         &self,
@@ -300,7 +301,11 @@ impl<K: KeyedValue> KeyedType for Typed<K> {
     ) -> Option<Vec<(String, BoxFuture<()>)>> {
         let led = fleet.led::<Shard<K>>(group)?;
         let now = led.latest_log_time();
-        let overdue = led.read(|shard, _| shard.overdue(now)).filter(|overdue| !overdue.is_empty())?;
+        let overdue = led.read(|shard, _| shard.overdue(now))?;
+        led.report("keys_locked", describe_stuck(group, &overdue));
+        if overdue.is_empty() {
+            return None;
+        }
         let id = ShardId::of_group(group)?.keyspace;
         let route = dispatcher.routing.all().into_iter().find(|route| route.id == id)?;
         let job = |overdue: Overdue| {

@@ -3,6 +3,7 @@
 mod bank;
 mod checker;
 mod releases;
+mod stuck;
 mod account;
 
 use std::sync::Arc;

@@ -134,14 +134,25 @@ impl UntypedReplica {
         .boxed()
     }
 
-    /// Adds the findings of the guards, unless the value is built in.
+    /// Sets or clears a critical problem with this code. Health shows it only while this replica leads.
+    pub fn report(&self, code: &'static str, message: Option<String>) {
+        let reported = &mut self.inner.shared.guards.state.lock().reported;
+        match message {
+            Some(message) => reported.insert(code, message),
+            None => reported.remove(code),
+        };
+    }
+
+    /// Adds the reported problems, and the findings of the guards unless the value is built in.
     pub fn add_findings(&self, health: &mut Health) {
         let (group, guards) = (&self.spec().group, &self.inner.shared.guards);
-        if self.inner.shared.factory().types().is_none() {
+        let (leads, has_guards) = (self.leads(), self.inner.shared.factory().types().is_some());
+        let state = guards.state.lock();
+        let reported = state.reported.iter().filter(|_| leads);
+        health.problems.extend(reported.map(|(code, message)| Problem::critical(code, group, message.clone())));
+        if !has_guards {
             return;
         }
-        let leads = self.leads();
-        let state = guards.state.lock();
         for (&code, message) in state.findings.iter().filter(|(code, _)| **code != DIFFERENCE || leads) {
             let problem = if matches!(code, "field_reset" | LARGE) { Problem::warning } else { Problem::critical };
             let problem = problem(code, group, format!("in {group}, {message}"));

@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use rafted_value::awaited;
 use rafted_value::error::{NotHappened, UnknownOutcome};
 use tokio::sync::oneshot;
@@ -170,7 +171,7 @@ impl<K: KeyedValue> AtomicRequest<K> {
         });
         let transaction = Transaction::<K> { driver, keys, once: self.once, stored_once, limit };
         // In a task, the transaction ends its locks even if the caller drops this future.
-        let ended = tokio::spawn(transaction.run(steps.collect())).await;
+        let ended = tokio::spawn(transaction.run(steps.collect()).inspect(count_outcome::<K>)).await;
         ended.unwrap_or_else(|error| Err(KvError::from(UnknownOutcome::Interrupted(error.to_string())).into()))
     }
 }
@@ -197,6 +198,17 @@ fn check_steps<C>(steps: &[AtomicStep<C>]) -> Result<(), KvError> {
         let twice = || format!("the key {key:?} has two steps, but may have only one: combine them into one command");
         if keys.insert(key) { Ok(()) } else { Err(malformed(twice())) }
     })
+}
+
+fn count_outcome<K: KeyedValue>(ended: &Replies<K>) {
+    let outcome = match ended {
+        Ok(_) | Err(AtomicError::Kv(KvError::AlreadyDone { .. })) => "committed",
+        Err(AtomicError::Refused { .. } | AtomicError::PreconditionFailed { .. }) => "refused",
+        Err(AtomicError::Contended { .. }) => "contended",
+        Err(AtomicError::Kv(error)) if error.is_unknown() => "unknown",
+        Err(AtomicError::Kv(_)) => "failed",
+    };
+    metrics::counter!("raft_kv_transactions_total", "outcome" => outcome).increment(1);
 }
 
 /// A running transaction.
@@ -273,6 +285,7 @@ impl<K: KeyedValue> Transaction<K> {
             if self.limit.left() < MIN_TIME_FOR_RETRY {
                 return Err(AtomicError::Contended { key: hop.steps[0].key.clone(), waited: self.limit.timeout });
             }
+            metrics::counter!("raft_kv_transaction_restarts_total").increment(1);
             steps = done.into_iter().chain(hop.steps).collect();
             steps.sort_by_key(|step| step.place);
         }

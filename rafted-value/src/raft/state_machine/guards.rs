@@ -76,6 +76,8 @@ impl Guards {
 pub(crate) struct GuardState {
     /// The messages for this replica's health, by their codes.
     pub(crate) findings: BTreeMap<&'static str, String>,
+    /// The messages that the leader's own work has reported, by their codes.
+    pub(crate) reported: BTreeMap<&'static str, String>,
     /// Why the last attempt to compute a digest has failed.
     pub(crate) not_compared: Option<NotCompared>,
     /// The digest that an earlier process has recorded.
