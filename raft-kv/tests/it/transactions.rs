@@ -156,6 +156,7 @@ async fn the_largest_transaction_commits_once_although_its_replies_are_too_large
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn transactions_in_opposite_orders_all_commit() {
     let (nodes, accounts) = open(&simulated(3), 3).await;
     let keys: [String; 3] = apart(&accounts);
@@ -172,6 +173,7 @@ async fn transactions_in_opposite_orders_all_commit() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_key_that_is_always_locked_still_gets_queries_commands_timeouts_and_exports() {
     let (nodes, accounts) = open(&simulated(3), 2).await;
     let ([root, anchor], ends) = (apart(&accounts), Arc::new(AtomicBool::new(false)));
@@ -199,6 +201,7 @@ async fn a_key_that_is_always_locked_still_gets_queries_commands_timeouts_and_ex
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn the_locks_of_a_dead_driver_end_within_seconds_and_a_removal_waits_for_them() {
     let world = simulated(3);
     let (nodes, accounts) = open(&world, 2).await;

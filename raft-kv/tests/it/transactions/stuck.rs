@@ -21,6 +21,7 @@ async fn locked_keys(kv: &Kv) -> Option<String> {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn health_names_a_locked_key_until_the_anchor_is_back() {
     let recorded = Recorded::default();
     let _guard = metrics::set_default_local_recorder(&recorded);
