@@ -83,6 +83,8 @@ use crate::error::AgentError;
 use crate::id::AgentId;
 use crate::state_machine::registry::Registry;
 
+pub use self::shard::calls::{CallKind, HeldCall};
+
 /// A test environment that runs agents in memory.
 ///
 /// Commands, queries, timeouts and effects have the same results and errors as in a cluster, with these differences:
@@ -91,7 +93,8 @@ use crate::state_machine::registry::Registry;
 ///   handler returns the machine's time; [`Context::now`](crate::Context::now) returns the simulated time.
 /// - **Effects** (outgoing messages) are carried out before the method that caused them returns. There are two
 ///   exceptions: deliveries to sinks (other systems), and commands to an agent whose module (agent type) was not added
-///   to the test. These effects are kept for [`TestAgents::take_effects`].
+///   to the test. These effects are kept for [`TestAgents::take_effects`]. To produce races between agents, use
+///   [`TestAgents::hold_calls`] and [`TestAgents::shuffle`].
 /// - **The test fails** if a timeout handler panics, or if an effect cannot be carried out. These errors have no caller
 ///   to be returned to, so they would otherwise go unnoticed.
 /// - **Quotas** (tenants) need not be created, and have no limits.
@@ -202,6 +205,45 @@ impl TestAgents {
         self.shard.borrow_mut().sent.drain(..).map(|(_, effect)| effect).collect()
     }
 
+    /// Holds the calls between agents for the rest of the test, including their callbacks. They then arrive only in
+    /// [`TestAgents::deliver`], [`TestAgents::deliver_one`] and [`TestAgents::deliver_all`]. Commands, timers and
+    /// deliveries to sinks still run.
+    pub fn hold_calls(&self) {
+        self.shard.borrow_mut().hold_calls();
+    }
+
+    /// Lets a seed choose which call between agents arrives next, among those that could arrive next in a cluster.
+    /// The same test with the same seed gets the same order. The seed applies whether or not calls are held.
+    pub fn shuffle(&self, seed: u64) {
+        self.shard.borrow_mut().shuffle(seed);
+    }
+
+    /// Returns the held calls, sorted by the address of the agent that stores them, and then oldest first. A call or a
+    /// callback is stored by its sender, and a rejection by its target.
+    pub fn held_calls(&self) -> Vec<HeldCall> {
+        self.shard.borrow().held_calls()
+    }
+
+    /// Delivers this held call. The calls that it causes are held, too. The test fails if the call has already
+    /// arrived, if it is not [ready](HeldCall::is_ready), or if its target has too many pending effects.
+    #[track_caller]
+    pub fn deliver(&self, call: &HeldCall) {
+        self.shard.borrow_mut().deliver(&call.id);
+    }
+
+    /// Delivers one held call and returns it, or returns `None` if no call is held. The [seed](TestAgents::shuffle)
+    /// chooses the call. Without a seed, it is the first of [`TestAgents::held_calls`] that its target has room for.
+    #[track_caller]
+    pub fn deliver_one(&self) -> Option<HeldCall> {
+        self.shard.borrow_mut().deliver_one()
+    }
+
+    /// Repeats [`TestAgents::deliver_one`] until no call is left. The calls of later commands are held again.
+    #[track_caller]
+    pub fn deliver_all(&self) {
+        self.shard.borrow_mut().deliver_all();
+    }
+
     /// Begins or ends an outage of a sink. During the outage, its deliveries stay pending in their agents, so
     /// [`TestAgents::take_effects`] does not return them.
     #[track_caller]
@@ -236,7 +278,7 @@ pub struct TestAgent<'a, A> {
 }
 
 impl<A: Agent> TestAgent<'_, A> {
-    /// Runs a command, and then the effects that it has caused. The caller is [`Caller::Program`] by default.
+    /// Runs a command, and then its effects, except held calls. The caller is [`Caller::Program`] by default.
     #[track_caller]
     pub fn command(&self, command: A::Command) -> Result<A::Reply, AgentError> {
         self.command_from(self.caller.clone(), command)

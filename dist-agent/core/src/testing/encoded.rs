@@ -6,6 +6,7 @@ use std::time::Duration;
 use rafted_value::LogTime;
 
 use super::shard::TestShard;
+use super::shard::calls::HeldCall;
 use crate::agent::module::Module;
 use crate::agents::finding::{EncodedPage, EncodedQuery, Selection};
 use crate::caller::Caller;
@@ -79,6 +80,30 @@ impl EncodedAgents {
 
     pub fn now(&self) -> LogTime {
         self.0.now()
+    }
+
+    pub fn hold_calls(&mut self) {
+        self.0.hold_calls();
+    }
+
+    pub fn shuffle(&mut self, seed: u64) {
+        self.0.shuffle(seed);
+    }
+
+    pub fn held_calls(&self) -> Vec<HeldCall> {
+        self.0.held_calls()
+    }
+
+    pub fn deliver(&mut self, id: &str) {
+        self.0.deliver(id);
+    }
+
+    pub fn deliver_one(&mut self) -> Option<HeldCall> {
+        self.0.deliver_one()
+    }
+
+    pub fn deliver_all(&mut self) {
+        self.0.deliver_all();
     }
 
     pub fn take_told(&mut self, id: &AgentId) -> Vec<Told> {

@@ -1,6 +1,8 @@
 //! The in-memory shard that holds all agents of a test. It runs commands and stores their results with the same code as
 //! a cluster, but has no Raft log.
 
+pub(super) mod calls;
+
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -9,6 +11,7 @@ use std::time::Duration;
 use raft_kv::{Basis, Decided, Deciding, KeyedValue, Next};
 use rafted_value::{Context, LogTime, Table};
 
+use self::calls::Calls;
 use crate::agent::Agent;
 use crate::agent::effects::Effect;
 use crate::agent::failure::Failure;
@@ -25,7 +28,7 @@ use crate::state_machine::local_state::InUse;
 use crate::state_machine::registry::{RegisterError, Registry};
 use crate::stored::command::{Call, Command};
 use crate::stored::effects::FollowUps;
-use crate::stored::effects::outbox::{EffectId, PendingEffect, check_hops};
+use crate::stored::effects::outbox::{EffectId, OutboxEpoch, PendingEffect, check_hops};
 use crate::stored::listeners::feed::{Position, Told};
 use crate::stored::message::{
     AgentAnswer, AgentCell, AgentQuery, AgentReply, Origin, Refusal, Settlement, SlotGrant, UserCommand, UserQuery,
@@ -67,6 +70,7 @@ pub(super) struct TestShard {
     due: BTreeSet<(LogTime, String)>,
     /// The agents that may have pending effects (outgoing messages).
     senders: VecDeque<String>,
+    calls: Calls,
     down_sinks: BTreeSet<String>,
     /// The outgoing effects with their senders, for `TestAgents::take_effects`.
     pub(super) sent: Vec<(String, Effect)>,
@@ -85,6 +89,7 @@ impl TestShard {
             table: Table::default(),
             due: BTreeSet::new(),
             senders: VecDeque::new(),
+            calls: Calls::default(),
             down_sinks: BTreeSet::new(),
             sent: Vec::new(),
             told: BTreeMap::new(),
@@ -296,7 +301,12 @@ impl TestShard {
                 reply => replied(id, module, reply).map_or_else(|error| Failure::of(&error), Failure::Refused),
             };
             let completed = sender.and_then(|sender| sender.with_reason(&or_else, module, failure));
-            return self.run(agent.as_stored(), Command::OrElse { effect, completed }).map(|_| Vec::new());
+            let or_else = Command::OrElse { effect, completed };
+            if self.calls.are_reordered() {
+                self.calls.reject(effect, or_else);
+                return Ok(Vec::new());
+            }
+            return self.run(agent.as_stored(), or_else).map(|_| Vec::new());
         }
         match reply {
             AgentReply::Refused(Refusal::NotFound) if if_exists => Ok(Vec::new()),
@@ -353,38 +363,52 @@ impl TestShard {
         }
     }
 
-    /// Carries out all effects, round-robin over the agents that sent them.
+    /// Carries out effects, round-robin over the agents that sent them. Omits the calls between agents if the test or
+    /// a seed chooses their order.
     #[track_caller]
-    pub(super) fn carry_out_effects(&mut self) {
+    fn carry_out_in_turns(&mut self) {
         let mut refused = 0;
         while let Some(key) = self.senders.pop_front() {
             let Some(outbox) = self.agents.get(&key).and_then(|agent| agent.outbox.clone()) else { continue };
             let outbox = outbox.unmarked();
             let is_down =
                 |effect: &PendingEffect| effect.kind.sink().is_some_and(|sink| self.down_sinks.contains(sink));
+            let is_omitted =
+                |effect: &PendingEffect| self.calls.are_reordered() && self.target_in_test(&effect.kind).is_some();
             let ready = outbox.waiting.iter().filter(|effect| !effect.kind.is_backlog() && !is_down(effect));
-            let first = ready.min_by_key(|effect| effect.serial);
-            let follow_up = outbox.waiting.iter().find(|effect| effect.kind.is_follow_up());
-            let Some(effect @ &PendingEffect { serial, hops, ref kind }) = follow_up.or(first) else {
+            let ready = ready.filter(|effect| !is_omitted(effect));
+            // Callbacks go first.
+            let Some(effect) = ready.min_by_key(|effect| (!effect.kind.is_follow_up(), effect.serial)) else {
                 continue;
             };
-            if let Err(reason) = check_hops(hops) {
-                panic!("an effect of agent {key} cannot be carried out: {kind}: {reason}");
-            }
-            match self.carry_out(&key, EffectId { epoch: outbox.epoch, serial }, effect) {
-                Ok(()) => {
-                    let settled = Command::Settle(Settlement::new(outbox.epoch, vec![serial], Vec::new()));
-                    let _ = self.run(&key, settled);
-                    refused = 0;
-                }
+            match self.carry_out_and_settle(&key, outbox.epoch, effect) {
+                Ok(()) => refused = 0,
                 // The target has too many pending effects of its own. Retry after it has carried out some of them.
                 Err(AgentError::Overloaded { .. }) if refused < self.senders.len() => {
                     self.senders.push_back(key);
                     refused += 1;
                 }
-                Err(error) => panic!("an effect of agent {key} cannot be carried out: {kind}: {error}"),
+                Err(error) => panic!("an effect of agent {key} cannot be carried out: {}: {error}", effect.kind),
             }
         }
+    }
+
+    #[track_caller]
+    fn carry_out_and_settle(
+        &mut self,
+        sender: &str,
+        epoch: OutboxEpoch,
+        effect: &PendingEffect,
+    ) -> Result<(), AgentError> {
+        if let Err(reason) = check_hops(effect.hops) {
+            panic!("an effect of agent {sender} cannot be carried out: {}: {reason}", effect.kind);
+        }
+        let id = EffectId { epoch, serial: effect.serial };
+        self.carry_out(sender, id, effect)?;
+        if !self.calls.is_rejected(id) {
+            let _ = self.run(sender, Command::Settle(Settlement::new(epoch, vec![id.serial], Vec::new())));
+        }
+        Ok(())
     }
 
     fn carry_out(&mut self, sender: &str, id: EffectId, effect: &PendingEffect) -> Result<(), AgentError> {

@@ -1,5 +1,7 @@
 //! Checks that agents in `TestAgents` return the same results and errors as in a cluster.
 
+mod races;
+
 use rafted_value::UpgradeError;
 
 use super::*;
