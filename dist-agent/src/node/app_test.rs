@@ -20,6 +20,7 @@ use dist_agent_app::task_call::TaskCall;
 use dist_agent_app::versions::TypeRecord;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::state_machine::registry::Registry;
+use dist_agent_core::testing::HeldCall;
 use dist_agent_core::testing::encoded::EncodedAgents;
 use dist_agent_core::{AgentId, Caller, Failure, Role};
 use dist_agent_json::codec::{Codec, Codecs, Integers};
@@ -60,6 +61,14 @@ enum Request {
     /// Lets this many milliseconds pass.
     Advance(u64),
     Now,
+    HoldCalls,
+    Shuffle(u64),
+    HeldCalls,
+    /// Delivers the held call with this id.
+    Deliver(String),
+    /// Returns the call that was delivered, or `null`.
+    DeliverOne,
+    DeliverAll,
     TakeTold(String),
     /// Returns the sender, the target and the bytes of each outgoing effect.
     TakeEffects,
@@ -176,6 +185,24 @@ impl Test {
                 Value::Null
             }
             Request::Now => self.agents.now().as_millis().into(),
+            Request::HoldCalls => {
+                self.agents.hold_calls();
+                Value::Null
+            }
+            Request::Shuffle(seed) => {
+                self.agents.shuffle(seed);
+                Value::Null
+            }
+            Request::HeldCalls => self.agents.held_calls().iter().map(call_json).collect(),
+            Request::Deliver(id) => {
+                self.agents.deliver(&id);
+                Value::Null
+            }
+            Request::DeliverOne => self.agents.deliver_one().as_ref().map_or(Value::Null, call_json),
+            Request::DeliverAll => {
+                self.agents.deliver_all();
+                Value::Null
+            }
             Request::TakeTold(id) => {
                 self.agents.take_told(&AgentId::from_stored(&id)?).iter().filter_map(stored::message).collect()
             }
@@ -276,6 +303,11 @@ impl TestCaller {
             Self::Client(name, role) => Caller::Client { name, role },
         })
     }
+}
+
+fn call_json(call: &HeldCall) -> Value {
+    let kind = format!("{:?}", call.kind).to_lowercase();
+    json!([call.id, call.sender.as_stored(), call.target.as_stored(), kind, call.is_ready])
 }
 
 fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T, ApiError> {

@@ -38,12 +38,12 @@ from ._values import AgentId, Caller, Failure
 from ._zoned import ZonedDatetime
 
 if TYPE_CHECKING:
-    from ._testing import TakenTask, TestAgents
+    from ._testing import HeldCall, TakenTask, TestAgents
 else:
 
     def __getattr__(name: str) -> object:
         """Imports the test kit at its first use, because it needs the client and its HTTP libraries."""
-        if name not in ("TakenTask", "TestAgents"):
+        if name not in ("HeldCall", "TakenTask", "TestAgents"):
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from . import _testing
 
@@ -60,6 +60,7 @@ __all__ = [
     "Changed",
     "Context",
     "Failure",
+    "HeldCall",
     "List",
     "Map",
     "Refusal",

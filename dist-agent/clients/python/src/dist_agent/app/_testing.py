@@ -3,9 +3,10 @@
 import json
 import os
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import cached_property, partial
-from typing import Any, Generic, NamedTuple, Self, TypeVar, cast
+from typing import Any, Generic, Literal, NamedTuple, Self, TypeVar, cast
 from uuid import uuid4
 
 from .._async import AsyncClient
@@ -38,6 +39,20 @@ class _Effect(NamedTuple):
     target: str
     """The name of a sink or task, or the address of an agent."""
     payload: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class HeldCall:
+    """A message between two agents that waits because of `TestAgents.hold_calls`."""
+
+    id: str
+    """Identifies the message within its test."""
+    sender: AgentId
+    target: AgentId
+    kind: Literal["call", "rejection", "callback"]
+    """A callback is a `then` or an `or_else`. When a rejection reaches a caller, it sends its `or_else` to itself."""
+    is_ready: bool
+    """Whether the message can arrive next. If this is false, an earlier message must arrive first."""
 
 
 class TakenTask(Generic[R]):
@@ -139,7 +154,8 @@ class TestAgents:
     Methods run in the calling thread, so breakpoints and mocks work. These things differ from a cluster:
 
     - Time starts on 2026-01-01, and passes only in `advance`.
-    - Calls between agents finish before the test's call returns. Tasks and deliveries wait until the test takes them.
+    - Calls between agents finish before the test's call returns, unless you use `hold_calls`.
+    - Tasks and deliveries wait until the test takes them.
     - A refusal raises `Refusal` with the value as parsed JSON. Any other exception reaches the test unchanged, also
       from a timer, or from a call without `or_else`. The node's own errors raise `dist_agent.Refused` or `NotFound`.
     - Quotas need not be created, and have no limits.
@@ -252,6 +268,42 @@ class TestAgents:
             raise ValueError(f"time cannot go back by {-time}: pass a positive duration")
         self._shard.request({"advance": time // MILLISECOND})
 
+    def hold_calls(self) -> None:
+        """Holds the calls between agents for the rest of the test, including their callbacks.
+
+        They then arrive only in `deliver`, `deliver_one` and `deliver_all`. Commands, timers and tasks still run.
+        """
+        self._shard.request("hold_calls")
+
+    def shuffle(self, seed: int) -> None:
+        """Lets a seed choose which call between agents arrives next, among those that could arrive next in a cluster.
+
+        The same test with the same seed gets the same order. The seed applies whether or not calls are held.
+        """
+        if not 0 <= seed < 2**64:
+            raise ValueError(f"the seed {seed} is out of range: pass a number from 0 to 2**64 - 1")
+        self._shard.request({"shuffle": seed})
+
+    def held_calls(self) -> list[HeldCall]:
+        """Returns the held calls. The calls of one sender are listed oldest first."""
+        return [_held_call(row) for row in self._shard.request("held_calls")]
+
+    def deliver(self, call: HeldCall) -> None:
+        """Delivers this held call. Fails if the call has already arrived, or is not ready."""
+        self._shard.request({"deliver": call.id})
+
+    def deliver_one(self) -> HeldCall | None:
+        """Delivers one held call and returns it, or returns `None` if no call is held.
+
+        The seed of `shuffle` chooses the call. Without a seed, it is the first of `held_calls` that can arrive.
+        """
+        row = self._shard.request("deliver_one")
+        return None if row is None else _held_call(row)
+
+    def deliver_all(self) -> None:
+        """Repeats `deliver_one` until no call is left. The calls of later commands are held again."""
+        self._shard.request("deliver_all")
+
     def take_task(self, task: Callable[..., Awaitable[R]]) -> TakenTask[R]:
         """Returns the oldest call of a task that the test has not taken yet. Fails if there is none."""
         method = Method(task)
@@ -327,6 +379,11 @@ class _Handle:
             return method.load_result(_call(self._shard, kind, self._id, self._caller, body))
 
         return call
+
+
+def _held_call(row: list[Any]) -> HeldCall:
+    name, sender, target, kind, is_ready = row
+    return HeldCall(name, AgentId.parse(sender), AgentId.parse(target), kind, is_ready)
 
 
 def _handle(agent: object) -> _Handle:
