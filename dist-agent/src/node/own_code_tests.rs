@@ -2,6 +2,7 @@
 
 mod drills;
 mod queries;
+mod without_server;
 
 use std::sync::Arc;
 use std::time::Duration;
