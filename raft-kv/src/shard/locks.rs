@@ -18,6 +18,9 @@ use crate::rows::layout::Space;
 /// The length of a row's key before the user's key: the space and the hash.
 const PREFIX_BYTES: usize = 1 + size_of::<KeyHash>();
 
+/// The key and the value of a row.
+type Row = (Arc<[u8]>, Arc<[u8]>);
+
 rafted_value::messages! {
     /// The head of a lock. The key keeps its value until the unlock.
     pub(super) struct Lock {
@@ -155,7 +158,7 @@ impl<'a> Locks<'a> {
         if self.is_empty() { None } else { self.0.get(&Lock::row(key)) }
     }
 
-    fn rows(self, space: Space, range: HashRange) -> Vec<(Arc<[u8]>, Arc<[u8]>)> {
+    fn rows(self, space: Space, range: HashRange) -> Vec<Row> {
         let (start, end) = space.range(range);
         if self.is_empty() { Vec::new() } else { self.0.range(&start, &end).collect() }
     }

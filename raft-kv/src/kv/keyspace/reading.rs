@@ -11,10 +11,11 @@ use crate::forms::TRANSACTIONS;
 use crate::keyed_value::KeyedValue;
 use crate::routing::dispatcher::{Reading, unpack};
 use crate::routing::request::TimeLimit;
-use crate::shard::{Read, Shard, ShardAnswer, ShardQuery, WaitsFor};
+use crate::shard::{Moved, Read, Shard, ShardAnswer, ShardQuery, WaitsFor};
 
 /// The answer and the version of a key, if it has a value, and the shard's encoded answer.
-type Found<K> = (Option<(<K as KeyedValue>::Answer, u64)>, Bytes);
+type Found<K> = (Got<K>, Bytes);
+type Got<K> = Option<(<K as KeyedValue>::Answer, u64)>;
 
 impl<K: KeyedValue> Keyspace<K> {
     /// Returns the message for a query. At a lock, a `Get` only polls, so it may miss the gaps between many locks.
@@ -67,7 +68,7 @@ impl<K: KeyedValue> Keyspace<K> {
         Err(NotHappened::Stopped { group: self.group_of(&key).unwrap_or_default().to_string(), reason }.into())
     }
 
-    fn unpack(answer: ShardAnswer<K::Answer>) -> Result<Result<Option<(K::Answer, u64)>, u128>, crate::shard::Moved> {
+    fn unpack(answer: ShardAnswer<K::Answer>) -> Result<Result<Got<K>, u128>, Moved> {
         let unpack = unpack! {
             ShardAnswer::Got { answer, version } => Ok(Some((answer, version))),
             ShardAnswer::NotFound => Ok(None),
