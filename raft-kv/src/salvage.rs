@@ -104,7 +104,7 @@ impl SalvagedKeyspace {
             let mut further = further.update(finish);
             let Some(range) = first.value.last_tenure().map(|tenure| tenure.range) else { continue };
             let is_wanted = |hash| range.contains(hash) && !taken.iter().any(|newer| newer.contains(hash));
-            for key in Commits::unfinished(&first.value, range).filter(|key| is_wanted(KeyHash::of(key))) {
+            for key in first.observer.locked(&first.value, range).filter(|key| is_wanted(KeyHash::of(key))) {
                 let reason =
                     "a transaction had locked it, and no commit could be applied, so its earlier value is saved";
                 salvage.add_loss(&format!("the key {key:?} of {}", self.name), reason);

@@ -122,7 +122,7 @@ impl<K: KeyedValue> Driver<K> {
     }
 }
 
-/// Describes the locks of a shard that recovery has not ended for long.
+/// Describes a shard's locks that have reached [`REPORTED_AGE_MS`].
 pub(crate) fn describe_stuck(group: &str, overdue: &[Overdue]) -> Option<String> {
     let stuck = overdue.iter().filter_map(|overdue| match overdue {
         Overdue::Locks(_, keys, age_ms) if *age_ms >= REPORTED_AGE_MS => Some((age_ms / 1_000, keys)),

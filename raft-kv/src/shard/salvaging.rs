@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use rafted_value::salvage::{ReplayObserver, take_incomplete_reads};
 use rafted_value::{Context, LogTime, Table};
@@ -119,22 +120,24 @@ impl Commits {
                 let unlock = Unlock { attempt: *attempt, keys: vec![key.clone()], commits: *commits, receipt };
                 take_incomplete_reads(shard.table());
                 // A shard that was handing the key over refuses, so the key stays locked.
-                let _ = Transacting { shard, context }.settle(Settle::Unlock(unlock));
-                if !take_incomplete_reads(shard.table()).iter().all(|row| belongs_to_indexes(row)) {
+                let settle = || Transacting { shard, context }.settle(Settle::Unlock(unlock));
+                // The unlock panics if the key's record is damaged, or if this program cannot read the result.
+                let has_panicked = catch_unwind(AssertUnwindSafe(settle)).is_err();
+                if !take_incomplete_reads(shard.table()).iter().all(|row| belongs_to_indexes(row)) || has_panicked {
                     doubts.keys.insert(key.clone());
                 }
             }
         }
     }
-
-    /// Returns the keys that are still locked. They have their values from before their transactions.
-    pub(crate) fn unfinished<K: KeyedValue>(shard: &Shard<K>, range: HashRange) -> impl Iterator<Item = String> {
-        Locks::of(&shard.rows).keys(range)
-    }
 }
 
 /// The reads of a salvage. Each gets the shard whose replay has raised these doubts.
 impl Doubts {
+    /// Returns the readable keys that are still locked. They have their values from before their transactions.
+    pub(crate) fn locked<K: KeyedValue>(&self, shard: &Shard<K>, range: HashRange) -> impl Iterator<Item = String> {
+        Locks::of(&shard.rows).keys(range).filter(|key| !self.keys.contains(key))
+    }
+
     /// Calls `visit` once with each key that may exist in the range. Returns `false` if even names may be missing.
     pub(crate) fn names<K: KeyedValue>(
         &self,

@@ -72,7 +72,7 @@ pub(crate) trait KeyedType: Send + Sync {
     /// lead the shard. This method blocks while a command runs, so call it only where blocking is allowed.
     fn timeouts(&self, fleet: &Fleet, group: &str, is_draft: bool, hold: &Hold) -> Option<BoxFuture<()>>;
     /// Returns a future for each overdue transaction of a shard that this node leads, with a name for that job.
-    /// Also reports the locks that last to health.
+    /// Also reports long-lasting locks as a health problem.
     /// This method blocks while a command runs, so call it only where blocking is allowed.
     fn recovery(
         &self,

@@ -7,7 +7,8 @@ use crate::hash::HashRange;
 use crate::shard::locks::Overdue;
 use crate::shard::transaction_messages::{Attempt, Read, WaitsFor};
 use crate::shard::{
-    Cursor, Frozen, Precondition, Run, ShardAnswer, ShardId, ShardQuery, Step, StepTaken, Ticked, Transfer,
+    Commits, Cursor, Doubts, Frozen, KeyRemains, Precondition, Run, ShardAnswer, ShardId, ShardQuery, Step, StepTaken,
+    Ticked, Transfer,
 };
 
 const DEADLINE: u64 = 30_000;
@@ -157,6 +158,25 @@ fn an_aborted_attempt_never_commits_even_after_its_verdict_is_deleted() {
         assert_eq!(shard.run(hop(1, &["root"], &["anchor"]), 1), Some(HopEnd::TooLate(now)));
     }
     assert_eq!(shard.number("anchor"), None);
+}
+
+#[test]
+fn a_salvage_loses_only_the_key_whose_result_it_cannot_store() {
+    let (mut shard, mut anchor) = (Replica::serving(HashRange::ALL), Replica::serving(only("anchor")));
+    shard.lock(1, &["root", "next"]);
+    shard.lock(2, &["open"]);
+    anchor.run(hop(1, &["root", "next"], &["anchor"]), 1).unwrap();
+    let (context, locks) = (shard.context(), Locks::of(&shard.0.rows));
+    let (lock, mut postponed) = (locks.get("next").unwrap(), locks.postponed("next").unwrap());
+    postponed.result.outcome.as_mut().unwrap().next = NextBytes::Set(encode_to_vec(&Number(13)).unwrap());
+    Transacting { shard: &mut shard.0, context: &context }.write(&Lock::row("next"), Some(&lock.to_bytes(&postponed)));
+
+    let (mut commits, mut doubts) = (Commits::default(), Doubts::default());
+    commits.add(&anchor.0);
+    commits.finish(&mut shard.0, &context, &mut doubts);
+    assert!(matches!(doubts.key(&shard.0, &context, "root"), KeyRemains::Whole(Number(1))));
+    assert!(matches!(doubts.key(&shard.0, &context, "next"), KeyRemains::Unreadable));
+    assert_eq!(Vec::from_iter(doubts.locked(&shard.0, HashRange::ALL)), ["open"]);
 }
 
 #[test]
