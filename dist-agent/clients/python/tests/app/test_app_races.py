@@ -104,8 +104,11 @@ def test_calls_arrive_one_by_one_and_in_the_order_of_their_lane(agents: TestAgen
 def test_the_exception_of_a_held_call_reaches_the_test(agents: TestAgents) -> None:
     agents.hold_calls()
     agents.get(Cart, "acme", "ann").share("tea", 0)
+    agents.get(Cart, "acme", "ann").choose("tea")
     with pytest.raises(ZeroDivisionError):
         agents.deliver_all()
+    agents.deliver_all()
+    assert agents.get(Cart, "acme", "ann").item == "tea"
 
 
 def test_a_negative_seed_is_refused(agents: TestAgents) -> None:

@@ -20,6 +20,7 @@ use crate::id::AgentId;
 use crate::stored::command::Command;
 use crate::stored::effects::EffectKind;
 use crate::stored::effects::outbox::{EffectId, OutboxEpoch};
+use crate::stored::message::Settlement;
 
 /// A message between two agents that waits because of [`hold_calls`](crate::testing::TestAgents::hold_calls).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -175,7 +176,12 @@ impl TestShard {
             let outbox = self.agents.get(sender).and_then(|agent| agent.outbox.as_ref());
             let effect = outbox.and_then(|outbox| outbox.waiting.iter().find(|effect| effect.serial == serial));
             let effect = effect.cloned().expect("a held call is in the outbox of its sender");
-            self.carry_out_and_settle(sender, epoch, &effect)?;
+            let delivered = self.carry_out_and_settle(sender, epoch, &effect);
+            // As in a cluster, a call that has failed leaves its lane. A test in Python can continue after the error.
+            if delivered.as_ref().is_err_and(|error| !matches!(error, AgentError::Overloaded { .. })) {
+                self.run(sender, Command::Settle(Settlement::new(epoch, vec![serial], Vec::new())))?;
+            }
+            delivered?;
         }
         self.carry_out_in_turns();
         Ok(())

@@ -50,7 +50,7 @@ class HeldCall:
     sender: AgentId
     target: AgentId
     kind: Literal["call", "rejection", "callback"]
-    """A callback is a `then` or an `or_else`. When a rejection reaches a caller, it sends its `or_else` to itself."""
+    """A callback is a `then` or an `or_else`. After a rejection, the caller sends its `or_else` to itself."""
     is_ready: bool
     """Whether the message can arrive next. If this is false, an earlier message must arrive first."""
 
@@ -285,7 +285,7 @@ class TestAgents:
         self._shard.request({"shuffle": seed})
 
     def held_calls(self) -> list[HeldCall]:
-        """Returns the held calls. The calls of one sender are listed oldest first."""
+        """Returns the held calls, sorted by their sender and then oldest first. A rejection is sorted by its target."""
         return [_held_call(row) for row in self._shard.request("held_calls")]
 
     def deliver(self, call: HeldCall) -> None:
