@@ -1,4 +1,4 @@
-//! Tests what an operator gets while a transaction is unfinished: health, metrics and a salvage.
+//! Tests unfinished transactions: timeouts, exports, health, metrics and a salvage.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -7,17 +7,75 @@ use std::time::Duration;
 use raft_kv::rafted_value::Context;
 use raft_kv::rafted_value::salvage::Salvage;
 use raft_kv::salvage::{Visitor, keyspaces};
-use raft_kv::{Kv, RowBatch};
+use raft_kv::{AtomicError, Kv, RowBatch};
 use testkit::recorder::Recorded;
 use tokio::time::sleep;
 
 use super::account::{Account, shards};
 use super::{add, apart, cents, locks, open, types};
-use crate::harness::{DEADLINE, connect, eventually, simulated, start_all_with, stop_all};
+use crate::harness::{DEADLINE, connect, eventually, simulated, start_all_with, stop_all, within};
 
 async fn locked_keys(kv: &Kv) -> Option<String> {
     let problems = kv.fleet().health().await.problems;
     problems.into_iter().find(|problem| problem.code == "keys_locked").map(|problem| problem.message)
+}
+
+/// Waits until the shards of the only node have this many locks and verdicts.
+async fn reach(kv: &Kv, wanted: (usize, usize)) {
+    let counts = || {
+        let shards = kv.led_shards::<Account>("bank").into_iter();
+        let counts = shards.filter_map(|shard| shard.read(|shard, _| shard.locks_and_verdicts()));
+        counts.fold((0, 0), |sum, (locks, verdicts)| (sum.0 + locks, sum.1 + verdicts))
+    };
+    within("the transaction reaches this state", async {
+        while counts() != wanted {
+            sleep(Duration::from_millis(1)).await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transaction_stays_whole_whenever_its_timeout_passes() {
+    let world = simulated(1);
+    let (nodes, accounts) = open(&world, 2).await;
+    let [root, anchor] = apart(&accounts);
+    let own = connect(&world, "teller").await.keyspace::<Account>("bank");
+    own.atomically([add(&root, 100), add(&anchor, 0)]).await.unwrap();
+    let (mut moved, mut unknown_commits) = (0, 0);
+    for timeout in (2..40).step_by(3).map(Duration::from_millis) {
+        let sent = own.atomically([add(&root, -1), add(&anchor, 1)]).timeout(timeout).await;
+        sleep(Duration::from_millis(50)).await;
+        let after = [cents(&accounts, &root).await, cents(&accounts, &anchor).await];
+        assert_eq!(after[0] + after[1], 100, "{timeout:?}: {sent:?}");
+        let has_committed = std::mem::replace(&mut moved, after[1]) < after[1];
+        match sent {
+            Err(AtomicError::Kv(error)) if error.is_unknown() => unknown_commits += u32::from(has_committed),
+            sent => assert_eq!(sent.is_ok(), has_committed, "{timeout:?}: {sent:?}"),
+        }
+    }
+    assert!(unknown_commits > 0);
+    stop_all(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_export_waits_for_the_unlock_of_a_commit() {
+    let world = simulated(1);
+    let (nodes, accounts) = open(&world, 2).await;
+    let ([root, anchor], client) = (apart(&accounts), world.connect("teller").await);
+    let own = raft_kv::Client::new(client.clone()).keyspace::<Account>("bank");
+    own.atomically([add(&root, 10), add(&anchor, 10)]).await.unwrap();
+    reach(&nodes[0], (0, 0)).await;
+    tokio::spawn(own.atomically([add(&root, -1), add(&anchor, 1)]).into_future());
+    reach(&nodes[0], (1, 1)).await;
+    client.endpoint().shutdown().await;
+    assert_eq!(locks(&nodes), 1);
+    let mut file = Vec::new();
+    nodes[0].export_keyspace("bank", &mut file).await.unwrap();
+    nodes[0].import_keyspace::<Account>("copy", &file[..]).await.unwrap();
+    let copy = nodes[0].keyspace("copy");
+    assert_eq!([cents(&copy, &root).await, cents(&copy, &anchor).await], [9, 11]);
+    stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -92,14 +150,7 @@ async fn a_salvage_finishes_a_commit_and_names_the_keys_of_an_open_transaction()
     let own = connect(&world, "teller").await.keyspace::<Account>("bank");
     own.atomically([add(&root, 10), add(&anchor, 10)]).await.unwrap();
     let salvage_at = async |wanted: (usize, usize)| {
-        let counts = || {
-            let shards = nodes[0].led_shards::<Account>("bank").into_iter();
-            let counts = shards.filter_map(|shard| shard.read(|shard, _| shard.locks_and_verdicts()));
-            counts.fold((0, 0), |sum, (locks, verdicts)| (sum.0 + locks, sum.1 + verdicts))
-        };
-        while counts() != wanted {
-            sleep(Duration::from_millis(1)).await;
-        }
+        reach(&nodes[0], wanted).await;
         let copy = tempfile::tempdir().unwrap();
         testkit::copy_directory(&world.directory(0), &copy.path().join("node"));
         let (salvage, mut saved) = (Salvage::open(&[copy.path().join("node")]).unwrap(), Saved::default());
