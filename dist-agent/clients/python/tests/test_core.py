@@ -29,6 +29,23 @@ def test_a_call_lasts_until_its_deadline_and_no_node_timeout_exceeds_the_remaini
     assert all(send.pause == 0 for index, send in enumerate(sent) if index % 3)
 
 
+@pytest.mark.parametrize(
+    ("changes", "first_ends", "end"),
+    [
+        (False, 0.9, (Kind.NOT_HAPPENED, "not_ready")),
+        (False, 0.1, (Kind.NOT_HAPPENED, "connection_lost")),
+        (True, 0.9, (Kind.UNKNOWN, "unknown_outcome")),
+    ],
+)
+def test_a_short_last_attempt_hides_no_earlier_error(changes: bool, first_ends: float, end: tuple[Kind, str]) -> None:
+    call = Call(nodes=2, first=0, deadline=1.0, changes=changes)
+    call.begin(0.0)
+    assert isinstance(call.after(first_ends, NOT_READY), Send)
+    step = call.after(1.0, Lost("the attempt timed out", was_sent=True))
+    assert isinstance(step, Problem)
+    assert (step.kind, step.code) == end
+
+
 def test_after_many_failures_a_stream_still_leaves_a_silent_node_soon() -> None:
     call = Call(nodes=3, first=0, deadline=10.0, changes=False)
     call.stream_started()

@@ -41,6 +41,8 @@ const MAX_TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
 
 /// The client starts a retry only if more than this time is left before the call's deadline.
 const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(10);
+/// If a retry had less than this time, its timeout says little. The call then fails with the previous error.
+const SHORT_ATTEMPT_TIME: Duration = Duration::from_millis(200);
 /// After a limit has refused a call, a retry needs `REFUSAL_MARGIN * the duration of that attempt`, but at most
 /// [`FIRST_ATTEMPT_TIMEOUT`]. With less time, the retry could turn a clear refusal into an unknown outcome.
 const REFUSAL_MARGIN: u32 = 2;
@@ -191,6 +193,8 @@ pub struct Call<'a> {
     by_node: Vec<Option<Problem>>,
     /// The error to report at a search's deadline, with its node. The last attempt is short, so it may only time out.
     index_building: Option<(usize, Problem)>,
+    /// The latest error that may be temporary, with its node.
+    previous: Option<(usize, Problem)>,
 }
 
 /// Returns the timeout to send to the node. It is slightly shorter than `timeout`, the client's own timeout.
@@ -215,6 +219,7 @@ impl<'a> Call<'a> {
             shortest_pause,
             by_node,
             index_building: None,
+            previous: None,
         }
     }
 
@@ -236,6 +241,9 @@ impl<'a> Call<'a> {
     /// [`Duration::MAX`] to prevent further retries.
     pub fn after(&mut self, now: Duration, outcome: Outcome) -> Step {
         let node = &self.nodes[self.node];
+        let is_cut_short = matches!(outcome, Outcome::Lost { .. })
+            && self.rules.deadline.saturating_sub(now) <= MIN_ATTEMPT_TIME
+            && self.rules.deadline.saturating_sub(self.attempt_began) < SHORT_ATTEMPT_TIME;
         let (problem, retry) = match classify(node, outcome, self.rules.proof) {
             Classified::Done(answer) => return Step::End(Ok(answer)),
             Classified::Failed(problem, retry) => (problem, retry),
@@ -243,6 +251,9 @@ impl<'a> Call<'a> {
         self.by_node[self.node] = Some(problem.clone());
         if problem.code == Code::IndexBuilding.name() {
             self.index_building = Some((self.node, problem.clone()));
+        }
+        if !is_cut_short && problem.kind != Kind::Refused {
+            self.previous = Some((self.node, problem.clone()));
         }
         let retry = if retry == Retry::Never && self.fallback.is_some() { Retry::OnNextNode } else { retry };
         match retry {
@@ -270,8 +281,8 @@ impl<'a> Call<'a> {
         self.attempt_began = now.saturating_add(pause);
         let is_late = self.attempt_began.saturating_add(needed) >= self.rules.deadline;
         if is_late || !(is_waited_for || self.may_have_happened) {
-            let building = self.index_building.take();
-            let problem = building.map_or(problem, |(node, building)| self.by_node[node].insert(building).clone());
+            let earlier = self.index_building.take().or(self.previous.take_if(|_| is_cut_short));
+            let problem = earlier.map_or(problem, |(node, earlier)| self.by_node[node].insert(earlier).clone());
             return self.end(problem, self.may_have_happened);
         }
         Step::Attempt(self.next_attempt(now, pause))

@@ -463,3 +463,22 @@ fn an_untrusted_certificate_is_named_as_the_cause() {
     let reason = crate::losses::describe(&ureq::Error::Io(std::io::Error::other(cause)));
     assert!(reason.starts_with("its certificate is not trusted"), "{reason}");
 }
+
+#[test]
+fn a_short_last_attempt_hides_no_earlier_error() {
+    let end = |changes, first_ends_ms| {
+        let (nodes, deadline) = (["a".to_owned(), "b".to_owned()], Duration::from_secs(1));
+        let (proof, waits) = (Proof::Success, Waits::ForAll);
+        let mut call =
+            Call::new(&nodes, 0, Rules { changes, is_repeatable: true, proof, waits, timeout: deadline, deadline });
+        let body = br#"{"error":"not_ready","message":"it starts"}"#.to_vec();
+        let not_ready = Outcome::Answer(Response { status: 503, headers: Default::default(), body });
+        assert!(matches!(call.after(Duration::from_millis(first_ends_ms), not_ready), Step::Attempt(_)));
+        let lost = Outcome::Lost { reason: "the attempt timed out".to_owned(), was_sent: true };
+        let Step::End(Err(problem)) = call.after(deadline, lost) else { panic!("the call continues") };
+        (problem.kind, problem.code)
+    };
+    assert_eq!(end(false, 900), (Kind::NotHappened, "not_ready".to_owned()));
+    assert_eq!(end(false, 100), (Kind::NotHappened, "connection_lost".to_owned()));
+    assert_eq!(end(true, 900), (Kind::Unknown, "unknown_outcome".to_owned()));
+}

@@ -79,6 +79,9 @@ const LONGEST_RESERVE = 200;
 /** The minimum time for a retry. If less time would be left until the deadline, the call fails instead. */
 const SHORTEST_TRY = 10;
 
+/** If a retry had less than this time, its timeout says little. The call then fails with the previous error. */
+const SHORT_TRY = 200;
+
 /**
  * After a limit has refused a call, a retry needs `REFUSAL_MARGIN * the duration of that attempt`, but at most
  * `FIRST_ATTEMPT_TIMEOUT`. With less time, the retry could turn a clear refusal into an unknown outcome.
@@ -258,6 +261,8 @@ export class Call {
   #delay: { readonly problem: Problem; readonly end: number } | undefined;
   /** The error to report at a search's deadline. The last attempt is short, so it often only times out. */
   #indexBuilding: Problem | undefined;
+  /** The latest error that may be temporary. */
+  #previous: Problem | undefined;
 
   constructor(options: {
     nodes: number;
@@ -320,8 +325,11 @@ export class Call {
     const isRefused = (next === "here" || (this.#isKeyless && problem.status === 429)) && !this.#mayHaveHappened;
     const needed = isRefused ? Math.min(REFUSAL_MARGIN * (now - this.#attemptBegan), FIRST_ATTEMPT_TIMEOUT) : 0;
     const isOver = now + pause + Math.max(needed, SHORTEST_TRY) >= this.#deadline;
+    const isCutShort = now + SHORTEST_TRY >= this.#deadline && this.#attemptBegan + SHORT_TRY > this.#deadline;
+    const last = !("status" in got) && got.code === undefined && isCutShort ? (this.#previous ?? problem) : problem;
+    if (problem.kind !== "refused") this.#previous = problem;
     if (!isOver) return this.#send(now, pause);
-    return this.#end(this.#indexBuilding ?? this.#withDelay(now, problem), this.#mayHaveHappened || isInDoubt);
+    return this.#end(this.#indexBuilding ?? this.#withDelay(now, last), this.#mayHaveHappened || isInDoubt);
   }
 
   /**

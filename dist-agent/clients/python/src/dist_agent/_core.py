@@ -67,6 +67,9 @@ the node's response arrive in time. It is `min(timeout / 10, LONGEST_RESERVE)`."
 SHORTEST_TRY = 0.01
 """The minimum time for a retry, in seconds. If less time would be left until the deadline, the call fails instead."""
 
+SHORT_TRY = 0.2
+"""If a retry had less than this many seconds, its timeout says little. The call then fails with the previous error."""
+
 REFUSAL_MARGIN = 2
 """After a limit has refused a call, a retry needs `REFUSAL_MARGIN * the duration of that attempt`, but at most
 `FIRST_ATTEMPT_TIMEOUT`. With less time, the retry could turn a clear refusal into an unknown outcome."""
@@ -252,6 +255,8 @@ class Call:
         """The latest error in which a node specified a retry delay, and the time at which this delay ends."""
         self._index_building: Problem | None = None
         """The error to report at a search's deadline. The last attempt is short, so it often only times out."""
+        self._previous: Problem | None = None
+        """The latest error that may be temporary."""
         self._attempt_timeout, self._round_pause = FIRST_ATTEMPT_TIMEOUT, FIRST_PAUSE
         self._start_round()
 
@@ -295,6 +300,11 @@ class Call:
         is_limited = then is Next.HERE or (self._is_keyless and problem.status == 429)
         is_refused = is_limited and not self._may_have_happened
         needed = min(REFUSAL_MARGIN * (now - self._attempt_began), FIRST_ATTEMPT_TIMEOUT) if is_refused else 0.0
+        is_cut_short = now + SHORTEST_TRY >= self._deadline and self._attempt_began + SHORT_TRY > self._deadline
+        if isinstance(got, Lost) and is_cut_short:
+            problem = self._previous or problem
+        elif problem.kind is not Kind.REFUSED:
+            self._previous = problem
         if now + pause + max(needed, SHORTEST_TRY) >= self._deadline:
             return self._end(self._index_building or self._with_delay(now, problem), unknown=self._may_have_happened)
         return self._send(now, pause)
