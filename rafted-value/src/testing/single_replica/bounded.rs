@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::*;
 use crate::disk::{Disk, RealDisk};
-use crate::storage::wal::{MIN_SEGMENT_BYTES, WalConfig};
+use crate::storage::wal::{MIN_SEGMENT_BYTES, WalConfig, until_written};
 
 const SEGMENT_BYTES: u64 = 4 * MIN_SEGMENT_BYTES;
 const SNAPSHOT_AFTER: u64 = 50;
@@ -72,6 +72,8 @@ async fn log_and_snapshots_stay_bounded_over_a_long_run() {
                 replica.status()
             );
             tokio::time::sleep(Duration::from_millis(5)).await;
+            // A purge frees its segments only with the log's next writes.
+            until_written(|done| store.wal().flush(replica.status().replica.get(), done)).await.unwrap();
         }
     }
     let written = store.log_stats().bytes;
