@@ -226,6 +226,7 @@ mod tests {
             name: process.node_id.to_string().into(),
             zone: "".into(),
             serves: true,
+            is_starting: false,
             is_reachable,
             changed: 0,
             generation: 0,

@@ -50,6 +50,8 @@ pub(crate) struct Participant {
     /// Whether the node may run workers. That is the case if the registry's settings select this node, and the node is
     /// not about to leave.
     pub(crate) serves: bool,
+    /// Whether the node has just joined, and will serve in a moment. The stamp leaves this out, like earlier releases.
+    pub(crate) is_starting: bool,
     /// Whether the node is recorded as reachable.
     pub(crate) is_reachable: bool,
     /// The version of this entry in the list. All nodes see the same number, and it changes with each relevant change
@@ -206,6 +208,7 @@ mod tests {
             name: format!("n{n}").into(),
             zone: format!("z{}", n % 3).into(),
             serves: true,
+            is_starting: false,
             is_reachable: true,
             changed: 0,
             generation: 0,

@@ -18,6 +18,8 @@ use crate::worker::Worker;
 
 /// The announcement of a node that runs workers of the registry.
 const SERVES: &str = "serves";
+/// The announcement of a node that has just joined, and will run workers. Earlier releases take it for [`USES`].
+const STARTS: &str = "starts";
 /// The announcement of a node that only uses the registry, or is about to leave.
 const USES: &str = "uses";
 /// How long to wait for the cluster to record that this node has left the registry. After this timeout, the registry
@@ -37,18 +39,22 @@ impl<W: Worker> RegistryNode<W> {
         format!("{}.ended", self.attribute())
     }
 
-    /// Announces this node's current role: it either runs workers, or only uses the registry.
+    /// Announces this node's current role.
     pub(super) async fn announce(&self) -> Result<(), AttributeError> {
         let Some(fleet) = self.fleet.upgrade() else { return Ok(()) };
         self.is_retracted.store(false, Ordering::SeqCst);
-        let serves = || self.serves.load(Ordering::SeqCst) && !self.leaves.load(Ordering::SeqCst);
+        let role = || match self.serves.load(Ordering::SeqCst) {
+            _ if !self.settings.may_serve || self.leaves.load(Ordering::SeqCst) => USES,
+            true => SERVES,
+            false => STARTS,
+        };
         loop {
-            let now = serves();
-            let value = format!("{} {}", if now { SERVES } else { USES }, self.settings.definition);
+            let now = role();
+            let value = format!("{now} {}", self.settings.definition);
             fleet.set_attributes([(&*self.attribute(), Some(&*value))]).await?;
             // Repeat if the role has changed meanwhile. Another call of this method may have announced the new role,
             // and this call may then have overwritten it with the old role.
-            if now == serves() {
+            if now == role() {
                 return Ok(());
             }
         }
@@ -56,7 +62,7 @@ impl<W: Worker> RegistryNode<W> {
 
     /// Announces that this node uses the registry. If `serves` is true and the node is selected, it also runs workers.
     pub(super) async fn join(&self, serves: bool) -> Result<(), AttributeError> {
-        self.serves.store(serves && self.settings.may_serve, Ordering::SeqCst);
+        self.serves.store(serves, Ordering::SeqCst);
         self.announce().await
     }
 
@@ -80,11 +86,9 @@ impl<W: Worker> RegistryNode<W> {
         let _ = fleet.set_attributes(changes.iter().map(|(key, value)| (&**key, *value))).await;
     }
 
-    /// Returns what `node` has announced about this registry: whether it runs workers, and its definition of the
-    /// registry.
-    pub(super) fn announced<'a>(&self, node: &'a ListedNode) -> Option<(bool, &'a str)> {
-        let (role, definition) = node.info.attributes.get(&self.attribute())?.split_once(' ')?;
-        Some((role == SERVES, definition))
+    /// Returns what `node` has announced about this registry: its role, and its definition of the registry.
+    pub(super) fn announced<'a>(&self, node: &'a ListedNode) -> Option<(&'a str, &'a str)> {
+        node.info.attributes.get(&self.attribute())?.split_once(' ')
     }
 
     /// Looks for an active node that has defined the registry differently. Returns that node's name and its definition
@@ -109,14 +113,15 @@ impl<W: Worker> RegistryNode<W> {
     pub(super) fn list(&self, nodes: &NodeList) -> List {
         let (mut known, ended) = (BTreeMap::new(), self.ended_attribute());
         let member = |node: &ListedNode| {
-            let (serves, _) = self.announced(node).filter(|(_, definition)| *definition == self.settings.definition)?;
+            let (role, _) = self.announced(node).filter(|(_, definition)| *definition == self.settings.definition)?;
             let process = ProcessId { node_id: node.info.node_id, boot: node.info.boot };
             known.insert(process, (node.info.name.parse().ok()?, node.instance));
             Some(Participant {
                 process,
                 name: (&*node.info.name).into(),
                 zone: (&*node.info.zone).into(),
-                serves: serves && matches!(node.info.state, NodeState::Active | NodeState::Unreachable),
+                serves: role == SERVES && matches!(node.info.state, NodeState::Active | NodeState::Unreachable),
+                is_starting: role == STARTS && node.info.state == NodeState::Active,
                 is_reachable: node.unreachable_since.is_none() && node.info.state != NodeState::Dead,
                 // The field `changed` must ignore changes that do not matter to the registry. Normally, `node.revision`
                 // meets this requirement. But while a node is draining (moving its work to other nodes), each progress

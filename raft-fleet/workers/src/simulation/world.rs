@@ -376,6 +376,7 @@ impl World {
                         name: format!("node{at}").into(),
                         zone: format!("zone{}", at % 3).into(),
                         serves: true,
+                        is_starting: false,
                         is_reachable: true,
                         changed: 0,
                         generation: 0,

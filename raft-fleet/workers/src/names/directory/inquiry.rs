@@ -213,7 +213,8 @@ impl Inquiry {
             nodes.mode == Mode::Consistent || (nodes.is_returning() && nodes.now < self.begun + RETURN_TIMEOUT);
         let may_miss = |process| !needs_all && (is_late || nodes.is_silent(process));
         let is_missed = |process| !self.reported.contains(&process) && !may_miss(process);
-        if self.opening.is_none() && !nodes.others().any(is_missed) && !nodes.awaits_leases() {
+        if self.opening.is_none() && !nodes.others().any(is_missed) && !nodes.awaits_leases() && !nodes.awaits_copies()
+        {
             self.to_clean = slots.collect();
             self.opening = Some(self.to_clean.clone());
         }

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::super::lease::Lease;
-use super::super::slots::List;
+use super::super::slots::{List, NODES_PER_SLOT};
 use super::{Mode, ProcessId, Slot, Time, View};
 
 /// The maximum number of views to keep. Old views keep reports short: a registrar can ask for only the slots that it
@@ -145,6 +145,17 @@ impl Nodes {
     /// missing from the list may still hold a lease.
     pub(super) fn awaits_leases(&self) -> bool {
         self.mode == Mode::Consistent && self.lease.expiring() > 0
+    }
+
+    /// Whether this node must not open its first slots yet, because the nodes for their copies are still starting.
+    /// Otherwise the first node that serves would take all names, and its failure would lose them.
+    pub(super) fn awaits_copies(&self) -> bool {
+        let reachable = || self.lease.list.members.iter().filter(|member| member.is_reachable);
+        self.mode == Mode::Consistent
+            && self.settled.is_none()
+            && reachable().any(|member| member.serves && member.process == self.here)
+            && reachable().any(|member| member.is_starting)
+            && reachable().filter(|member| member.serves).count() < NODES_PER_SLOT
     }
 
     pub(super) fn is_silent(&self, process: ProcessId) -> bool {

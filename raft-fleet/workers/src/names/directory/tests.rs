@@ -56,8 +56,14 @@ impl Cluster {
     }
 
     fn of(mode: Mode, count: usize) -> Self {
+        let mut nodes = Self::without_list(mode, count);
+        nodes.list(&(0..count).collect::<Vec<_>>());
+        nodes
+    }
+
+    fn without_list(mode: Mode, count: usize) -> Self {
         let directories = (0..count).map(|node| Directory::new(id_of(node), mode, Time::ZERO)).collect();
-        let mut nodes = Self {
+        Self {
             directories,
             list: List::default(),
             now: Time::ZERO,
@@ -76,9 +82,7 @@ impl Cluster {
             called: 0,
             longest_step: 0,
             most_copying: 0,
-        };
-        nodes.list(&(0..count).collect::<Vec<_>>());
-        nodes
+        }
     }
 
     fn list(&mut self, reachable: &[usize]) {
@@ -92,9 +96,10 @@ impl Cluster {
         let member = |node: usize| {
             let (old, is_reachable) = (self.list.members.get(node), reachable.contains(&node));
             let changed = old.filter(|old| old.is_reachable == is_reachable).map_or(revision, |old| old.changed);
-            let (serves, generation) = old.map_or((true, 0), |old| (old.serves, old.generation));
+            let (serves, is_starting, generation) =
+                old.map_or((true, false, 0), |old| (old.serves, old.is_starting, old.generation));
             let (process, name, zone) = (id_of(node), format!("n{node}").into(), "".into());
-            Participant { process, name, zone, serves, is_reachable, changed, generation }
+            Participant { process, name, zone, serves, is_starting, is_reachable, changed, generation }
         };
         let members = (0..self.directories.len()).map(member).collect();
         self.list = List { revision, members, has_long_leases: false };
@@ -648,6 +653,29 @@ fn an_attached_workers_name_is_freed_if_the_registrar_changes_during_a_replaceme
     nodes.list(&[0, 1, 2]);
     nodes.release();
     assert_eq!(nodes.find("a"), None);
+}
+
+#[test]
+fn the_first_node_that_serves_registers_no_name_before_the_starting_nodes_can_copy_it() {
+    for others_are_reachable in [true, false] {
+        let mut nodes = Cluster::without_list(Mode::Consistent, 3);
+        nodes.decide(&[]);
+        nodes.list.members[1..].iter_mut().for_each(|member| (member.serves, member.is_starting) = (false, true));
+        nodes.list(&[0, 1, 2]);
+        let name = (0..).map(|number| format!("a{number}")).find(|name| Cluster::new(3).registrar(name) == 0).unwrap();
+        let ticket = nodes.begin(0, Call::Register { name: (*name).into(), args: [].into() });
+        nodes.pass(Duration::from_secs(3));
+        assert_eq!(nodes.answers.get(&ticket), None);
+        if others_are_reachable {
+            nodes.list.members.iter_mut().for_each(|member| (member.serves, member.is_starting) = (true, false));
+            nodes.list(&[0, 1, 2]);
+            nodes.crash(&[0]);
+        } else {
+            nodes.crash(&[1, 2]);
+        }
+        nodes.pass(Duration::from_secs(3));
+        assert!(nodes.answers.contains_key(&ticket) && nodes.find(&name).is_some());
+    }
 }
 
 #[test]
