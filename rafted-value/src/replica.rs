@@ -342,7 +342,8 @@ impl UntypedReplica {
             let stored = status.last_log_index.map_or(0, |last| last + 1);
             // The member may need a heartbeat to learn which entries are committed.
             self.inner.sleeper.wake_for_event();
-            let request = RequestBody::HasApplied { entries: if serves { self.applied().get() } else { stored } };
+            let entries = if serves { self.inner.shared.applied_or_answered() } else { stored };
+            let request = RequestBody::HasApplied { entries };
             let answer = self.inner.peers.ask(id, &member, request, BACKLOG_ANSWER_TIMEOUT).await;
             if serves { answer == Some(Answer::NotYet) } else { answer != Some(Answer::Done) }
         }

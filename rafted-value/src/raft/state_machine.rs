@@ -86,6 +86,8 @@ struct Summary {
     is_in_forms: bool,
     /// The monotonic time at which the results of an entry were last sent to the task that proposes commands.
     last_result_at: Duration,
+    /// The number of entries up to and including that entry.
+    answered: u64,
     /// The earliest monotonic time of the next warning about refused idempotency keys.
     next_key_warning: Duration,
 }
@@ -167,6 +169,7 @@ impl Shared {
             version_in_use: None,
             is_in_forms: true,
             last_result_at: Duration::ZERO,
+            answered: 0,
             next_key_warning: Duration::ZERO,
         };
         Arc::new(Self {
@@ -233,6 +236,13 @@ impl Shared {
     /// This node's monotonic clock.
     pub(crate) fn monotonic(&self) -> Duration {
         self.clock.monotonic()
+    }
+
+    /// The number of applied entries, including each one whose caller has a reply. [`Self::applied_count`] rises only
+    /// at the end of a batch, after its replies.
+    pub(crate) fn applied_or_answered(&self) -> u64 {
+        let answered = self.summary.lock().answered;
+        self.applied.get().max(answered)
     }
 
     /// Subscribes to the number of applied entries, which is the last applied index + 1.

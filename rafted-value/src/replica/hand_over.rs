@@ -55,10 +55,12 @@ async fn choose_successor(replica: &UntypedReplica, is_silent: IsSilent<'_>) -> 
     let is_silent = |id: &ReplicaId| status.members.replicas.get(id).is_none_or(|one| is_silent(&one.name));
     let (silent, answering): (Vec<_>, Vec<_>) = successors(&status).into_iter().partition(is_silent);
     let search = async {
-        for &id in &answering {
-            if replica.is_caught_up(&status, id) && !replica.has_apply_backlog(id).await {
+        // A replica may catch up while another one is asked, or may not have answered a new leader yet.
+        for &id in answering.iter().cycle().take_while(|_| replica.status().role == Role::Leader) {
+            if replica.is_caught_up(&replica.status(), id) && !replica.has_apply_backlog(id).await {
                 return Some(id);
             }
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         None
     };

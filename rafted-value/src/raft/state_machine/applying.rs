@@ -69,8 +69,9 @@ impl Shared {
                 self.commands_per_entry.store(applied.entries, Ordering::Relaxed);
                 amount = amount.plus(applied);
                 if let Some((responder, results)) = responder.zip(results.0) {
-                    let now = self.clock.monotonic();
-                    self.summary.lock().last_result_at = now;
+                    let (now, mut summary) = (self.clock.monotonic(), self.summary.lock());
+                    (summary.last_result_at, summary.answered) = (now, index + 1);
+                    drop(summary);
                     responder.send(results);
                 }
             }
