@@ -123,8 +123,9 @@ async fn members_in_memory_and_on_disk_give_each_other_snapshots() {
             let (id, member) = (cluster.nodes["n3"].replica.spec().replica, cluster.member("n3"));
             replica.add_learner(id, member, replica.status().members.position).await.unwrap();
             eventually("the member catches up", || cluster.local("n3") == expected).await;
-            let installed = cluster.nodes["n3"].replica.status().snapshot;
-            assert!(installed.is_some_and(|at| at.index > 100), "{installed:?}");
+            // openraft reports a snapshot only after the value has it.
+            let member = &cluster.nodes["n3"].replica;
+            eventually("the member has a snapshot", || member.status().snapshot.is_some_and(|at| at.index > 100)).await;
             let written = cluster.nodes["n3"].store.log_stats().entries;
             assert!(written < 150, "n3 wrote {written} entries in addition to the snapshot");
             cluster.shutdown().await;
