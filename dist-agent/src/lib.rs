@@ -35,6 +35,7 @@ pub use crate::node::{EndUser, Node, NodeBuilder, NodeHandle, UserGrant, axum, m
 /// Types for requests to agents: the requests themselves, their settings and their results.
 pub mod requests {
     pub use dist_agent_core::agent::methods::context::{Sent, Timer};
+    pub use dist_agent_core::agents::batch::{AtomicRequest, Calls};
     pub use dist_agent_core::agents::delivery::dead_letters::{
         DeadEffect, DeadLetterPage, DeadLetterSummary, LettersSent,
     };
@@ -81,6 +82,7 @@ pub mod errors {
     pub use dist_agent_core::config::ConfigError;
     pub use dist_agent_core::error::IdempotencyKeyError;
     pub use dist_agent_core::error::cause::Cause as ErrorCause;
+    pub use dist_agent_core::error::refused_call::RefusedCall;
     pub use dist_agent_core::id::IdError;
     pub use dist_agent_core::state_machine::registry::RegisterError;
     pub use dist_agent_core::stored::listeners::feed::PositionError;
@@ -109,6 +111,7 @@ pub use serde;
 #[doc = include_str!("../../docs/build/callers.md")]
 #[doc = include_str!("../../docs/build/testing.md")]
 #[doc = include_str!("../../docs/build/effects.md")]
+#[doc = include_str!("../../docs/build/transactions.md")]
 #[doc = include_str!("../../docs/build/budgets.md")]
 struct RepositoryPages;
 

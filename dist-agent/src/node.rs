@@ -126,6 +126,7 @@ impl NodeBuilder {
         self.codecs.insert::<A>();
         self.modules.add(|registry| {
             registry.shown_replies.insert(A::MODULE, |reply| Some(to_json::<A::Reply>(reply).ok()?.to_string()));
+            registry.shown_answers.insert(A::MODULE, |answer| Some(to_json::<A::Answer>(answer).ok()?.to_string()));
             Ok(())
         });
     }

@@ -5,6 +5,7 @@ mod default_size;
 mod features;
 mod older;
 mod result;
+mod step;
 mod versions;
 
 use std::cell::Cell;
@@ -20,6 +21,7 @@ pub use self::features::{FailsOnErr, Transactions};
 pub(crate) use self::features::{find_conflict, further_rows, recording};
 pub use self::older::{OlderForm, OlderForms};
 pub(crate) use self::result::{KeyOutcome, KeyResult, NextBytes};
+pub use self::step::{AtomicStep, MAX_STEPS, Precondition, step};
 pub use self::versions::KeyedVersions;
 
 /// The value of one key in a keyspace.
@@ -199,7 +201,8 @@ pub trait KeyedValue: Wire + Clone {
     const REQUESTS: &'static dyn RequestRules<Self> = &features::Plain;
 
     /// Allows [`Keyspace::atomically`](crate::Keyspace::atomically), and says which replies are failures. If replies
-    /// have the type `Result`, set this to `Some(&FailsOnErr)`. It needs [`KeyedValue::RUNS_ON_LEADER`].
+    /// have the type `Result`, set this to `Some(&FailsOnErr)`. It needs [`KeyedValue::RUNS_ON_LEADER`] or
+    /// [`KeyedValue::DECIDES`].
     const TRANSACTIONS: Option<&'static dyn Transactions<Self>> = None;
 
     /// Whether the type is released together with this crate. Tests pin its formats, so nodes do not compare them.
@@ -357,6 +360,10 @@ pub struct Deciding<'a, V> {
     /// their totals, and so do the timeouts of a tick. Only a round's first slow call resets the totals of its
     /// commands.
     pub spent: Option<&'a Spent>,
+    /// Whether the command is a step of a transaction. It must then be decided: `Unchanged` and `Neutral` are refused.
+    pub is_step: bool,
+    /// How many steps the command may add with [`Decided::WithSteps`].
+    pub steps_left: usize,
     /// The version of the value in `basis`, if its commands run on the leader.
     pub(crate) version: Option<u64>,
 }
@@ -377,6 +384,8 @@ impl<'a, V> Deciding<'a, V> {
             remembered_for: None,
             applied: None,
             spent: None,
+            is_step: false,
+            steps_left: MAX_STEPS - 1,
             version: None,
         }
     }
@@ -424,6 +433,16 @@ pub enum Decided<V: KeyedValue> {
         command: V::Command,
         /// The next value of the key, if the command runs as decided.
         next: Next<V>,
+    },
+    /// Like `Command`, but further commands run after this one, and all commit together or not at all. The type needs
+    /// [`KeyedValue::TRANSACTIONS`]. A step may have any key, and may add steps itself. Those run after all earlier ones.
+    WithSteps {
+        /// The command with its result.
+        command: V::Command,
+        /// The next value of the key, if the transaction commits.
+        next: Next<V>,
+        /// At most [`Deciding::steps_left`] commands.
+        steps: Vec<AtomicStep<V::Command>>,
     },
     /// The caller's command is appended to the log as it is. Its result is unknown until the log entry is applied.
     Unchanged,

@@ -36,6 +36,8 @@ mod pieces;
 mod splitting;
 mod decisions;
 mod transactions;
+mod run_once;
+mod steps;
 mod importing;
 mod running;
 mod timeouts;
@@ -60,6 +62,7 @@ mod copying;
 mod histories;
 mod indexes;
 mod locks;
+mod lock_times;
 mod row_store;
 mod parking;
 mod cells;
@@ -100,6 +103,7 @@ use self::histories::Histories;
 use self::indexes::Indexes;
 use self::journal::Journal;
 use self::load::QueryLoads;
+use self::lock_times::LockTimes;
 use self::locks::Locks;
 pub(crate) use self::moves::Moved;
 use self::moves::{Moves, Tracker};
@@ -142,13 +146,14 @@ pub use self::requests::{
 pub use self::rules::keeps_counters;
 pub(crate) use self::salvaging::{Commits, Doubts, KeyRemains};
 pub(crate) use self::saved_types::check_saved_types;
+pub(crate) use self::schema_upgrade::upgrade as upgrade_command;
 pub(crate) use self::search_messages::{EntryPage, IndexAnswer, IndexQuery, KeySet};
 pub use self::search_messages::{GroupProgress, Hit, IndexedKey, IndexedKeys, KeyAnswer, Search};
+pub(crate) use self::steps::StepRan;
 pub use self::tally::{KeyCount, Tally};
 pub(crate) use self::transaction_messages::{
-    Attempt, Failure, Hop, HopEnd, HopStep, Hopped, Read, Settle, Settled, Unlock, WaitsFor,
+    Attempt, FIRST_LEASE, Failure, Hop, HopEnd, HopStep, Hopped, Read, Settle, Settled, Unlock, WaitsFor,
 };
-pub(crate) use self::transactions::StepRan;
 pub(crate) use self::version::reads_schema;
 pub use self::version::written_version;
 pub(crate) use self::version::{has_format, in_users_versions};
@@ -171,6 +176,7 @@ pub struct Shard<K: KeyedValue> {
     discarded: Discarded<K>,
     /// The load of queries, which only this replica knows.
     queries: QueryLoads,
+    lock_times: LockTimes,
     checkpoints: Checkpoints<K>,
     journal: Journal,
     size_check: SizeCheck,
@@ -201,6 +207,7 @@ impl<K: KeyedValue> Default for Shard<K> {
             incoming: Incoming::new(None),
             discarded: Discarded::new(0),
             queries: QueryLoads::default(),
+            lock_times: LockTimes::default(),
             checkpoints: Checkpoints::default(),
             journal: Journal::default(),
             size_check: SizeCheck::default(),
@@ -361,7 +368,7 @@ impl<K: KeyedValue> Value for Shard<K> {
     fn may_be_large(command: &Self::Command) -> bool {
         match command {
             ShardCommand::Run(run) => K::may_be_large(&run.command),
-            ShardCommand::Hop(hop) => hop.steps.iter().any(|step| K::may_be_large(&step.command)),
+            ShardCommand::Hop(hop) => !hop.held.is_empty() || hop.steps.iter().any(|it| K::may_be_large(&it.command)),
             ShardCommand::Import(_) | ShardCommand::SetTerms(_) | ShardCommand::Settle(_) => true,
             ShardCommand::Install(chunk) => chunk.is_block() || matches!(chunk.from, Cursor::Rows(_)),
             _ => false,
@@ -404,6 +411,16 @@ impl<K: KeyedValue> Shard<K> {
     /// Returns the number of locks and of verdicts that transactions have in the served range.
     pub fn locks_and_verdicts(&self) -> (usize, usize) {
         self.served().map(|served| Locks::of(&self.rows).count(served)).unwrap_or_default()
+    }
+
+    /// Returns the log time at which the oldest lock was taken. Its commands will be stored as if it were still that time.
+    pub fn oldest_lock(&self) -> Option<LogTime> {
+        Locks::of(&self.rows).oldest(self.served()?).map(LogTime::from_millis)
+    }
+
+    /// Returns the key that was recently locked for most of the time, with that percentage.
+    pub(crate) fn most_locked(&self, now: LogTime) -> Option<(String, u64)> {
+        self.lock_times.busiest(now.as_millis()).cloned()
     }
 
     /// Returns the transactions that the shard's leader must finish at `now`.

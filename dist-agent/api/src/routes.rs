@@ -54,7 +54,8 @@ routes! {
         answer_headers: &[LEADER];
     /// Runs many commands. By default, the commands for one agent run in the given order.
     COMMANDS = POST "/v1/agents/{quota}", WRITE, agents::commands((), Commands) -> Results,
-        headers: &[RateLimit, ExactIntegers], is_for_users: true, answer_headers: &[LEADER];
+        headers: &[IdempotencyKey, Keep, Refusals, RateLimit, ExactIntegers], errors: &[500], is_for_users: true,
+        answer_headers: &[LEADER];
     /// Runs a query, which is linearizable by default. A query never creates an agent.
     QUERY = POST "/v1/agents/{quota}/{module}/{key}/query", READ, agents::query((), Value) -> QueryAnswer,
         headers: &[RateLimit, ExactIntegers, MaxAge], errors: &[409, 500], is_for_users: true,

@@ -85,6 +85,7 @@ impl AppModule {
     pub fn register(&'static self, registry: &mut Registry) -> Result<(), RegisterError> {
         registry.add(self)?;
         registry.shown_replies.insert(self.name(), stored::show_reply);
+        registry.shown_answers.insert(self.name(), stored::show_reply);
         Ok(())
     }
 
@@ -292,6 +293,10 @@ impl Module for AppModule {
 
     fn adapt_query(&self, _: u32, _: u32, _: &[u8]) -> Option<(u32, Vec<u8>)> {
         None
+    }
+
+    fn is_refusing_answer(&self, _: u32, answer: &[u8]) -> bool {
+        matches!(stored::raw_reply(answer), Some(Err(_)))
     }
 
     fn read_answer(&self, _: u32, answer: Vec<u8>) -> Result<Vec<u8>, HandlerError> {

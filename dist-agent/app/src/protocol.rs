@@ -242,6 +242,9 @@ pub struct SendAction {
     /// Whether the command is limited to an agent that exists.
     #[serde(default)]
     pub if_exists: bool,
+    /// Whether the command commits together with the method.
+    #[serde(default)]
+    pub atomic: bool,
     /// The method that runs after a success.
     pub then: Option<OwnCall>,
     /// The method that runs after a failure.

@@ -20,7 +20,7 @@ use crate::file::{BackupFile, Meter};
 use crate::format::Block;
 use crate::nodes::Nodes;
 use crate::restore::{Failures, Only, RowPages};
-use crate::saving::{self, Wanted};
+use crate::saving;
 
 /// The modules with which a backup is read.
 #[derive(Clone, Copy)]
@@ -48,7 +48,7 @@ pub struct Exported {
 /// Copies the selected agents of a cluster. `without` names its other keyspaces.
 pub fn fetch(nodes: &dyn Nodes, without: &[String], only: &Only, meter: Meter) -> Result<BackupFile, Error> {
     BackupFile::copy(Path::new("the cluster's data"), meter, |take| {
-        saving::for_each_block(nodes, Wanted { without, pauses: true }, false, &mut |mut block, mut bytes| {
+        saving::for_each_block(nodes, without, false, &mut |mut block, mut bytes| {
             match &mut block {
                 Block::Moment { .. } | Block::Quotas(_) | Block::Keyspace { .. } => {}
                 Block::Rows { agent, .. } if only.has(agent) => {}

@@ -12,15 +12,6 @@ use crate::repository::{self, Added, Origin};
 use crate::store::Store;
 use crate::{Counts, Error, file_error, source};
 
-/// The options of a backup file.
-#[derive(Debug, Clone, Copy)]
-pub struct Wanted<'a> {
-    /// The keyspaces to leave out.
-    pub without: &'a [String],
-    /// Whether the shards may be paused, so that all of them are saved as of the same moment.
-    pub pauses: bool,
-}
-
 /// The content of a finished file.
 #[derive(Debug, Default)]
 pub struct Saved {
@@ -37,12 +28,12 @@ pub struct Saved {
 pub fn write_file(
     nodes: &dyn Nodes,
     (path, out): (&Path, &mut dyn Write),
-    wanted: Wanted<'_>,
+    without: &[String],
     progress: &mut dyn FnMut(&Block, usize),
 ) -> Result<Saved, Error> {
     let mut write = |bytes: &[u8]| out.write_all(bytes).map_err(|error| file_error(path, &error));
     let (mut saved, mut sealer, mut has_begun) = (Saved::default(), Sealer::default(), false);
-    for_each_block(nodes, wanted, true, &mut |block, bytes| {
+    for_each_block(nodes, without, true, &mut |block, bytes| {
         if !std::mem::replace(&mut has_begun, true) {
             saved.moment = if let Block::Moment { time } = block { Some(time) } else { None };
             let start;
@@ -73,16 +64,16 @@ pub fn write_file(
 /// Passes each block of a cluster to `take`, with its encoding. `idempotency` includes the idempotency keys.
 pub(crate) fn for_each_block(
     nodes: &dyn Nodes,
-    wanted: Wanted<'_>,
+    without: &[String],
     idempotency: bool,
     take: &mut dyn FnMut(Block, Vec<u8>) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let get = |cursor: Option<String>, (moment, idempotency): (bool, bool)| {
-        let without = Some(wanted.without.join(",")).filter(|names| !names.is_empty());
+        let without = Some(without.join(",")).filter(|names| !names.is_empty());
         let query = BackupQuery { cursor, without, moment, idempotency, ..BackupQuery::default() };
         nodes.ask(&Request::Block(query), RETRY_TIMEOUT)
     };
-    let mut reply = get(None, (wanted.pauses, idempotency))?;
+    let mut reply = get(None, (true, idempotency))?;
     loop {
         let (block, bytes, next) = reply.into_block()?;
         let is_last = block == Block::End;

@@ -30,6 +30,7 @@ pub mod saved_rows;
 pub mod delivery;
 mod waiting;
 mod requests;
+pub mod batch;
 pub mod listening;
 mod query_all;
 pub mod finding;

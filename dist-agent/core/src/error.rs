@@ -3,6 +3,7 @@
 
 pub mod refusal;
 pub mod cause;
+pub mod refused_call;
 
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use raft_kv::request::Request;
 use raft_kv::{KeyedValue, Keyspace, TEXT, is_request_name};
 
 use self::cause::Cause;
+use self::refused_call::RefusedCall;
 use crate::config::ConfigError;
 use crate::id::{AgentId, IdError};
 
@@ -143,6 +145,10 @@ pub enum AgentError {
         /// The key.
         key: IdempotencyKey,
     },
+    /// An [atomic call](crate::agent::methods::context::Sent::atomic), or a call of
+    /// [`Agents::atomically`](crate::Agents::atomically), has failed. No agent has changed.
+    #[error(transparent)]
+    CallRefused(Box<RefusedCall>),
     /// The request did not happen: sending it again is safe.
     #[error("the request did not happen: {reason}")]
     NotHappened {

@@ -22,6 +22,13 @@ pub(crate) fn identifies_effects(context: &Context<'_>) -> bool {
     has_forms(context, GATE.forms())
 }
 
+/// Whether a leader may begin a transaction.
+pub(crate) fn has_transactions(context: &Context<'_>) -> bool {
+    has_forms(context, TRANSACTIONS.forms())
+}
+
+pub(crate) const TRANSACTIONS: Gate = Gate::new(7);
+
 raft_kv::replay_rules! {
     Rules, has_forms;
     /// A failed timeout is retried instead of dropped.

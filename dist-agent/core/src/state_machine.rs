@@ -63,7 +63,7 @@ use std::time::Duration;
 
 use raft_kv::{
     Decided, Deciding, FurtherRows, HistoryEntry, KeyedValue, Label, Next, OlderForms, Outcome, Recorder, Recording,
-    RemoteQueries, RequestRules, RowRole, Rows,
+    RemoteQueries, RequestRules, RowRole, Rows, Transactions,
 };
 use rafted_value::{Context, LogTime, PendingPermit};
 
@@ -101,6 +101,7 @@ impl KeyedValue for AgentCell {
     const FURTHER_ROWS: Option<&'static dyn FurtherRows<Self>> = Some(&Features);
     const REMOTE_QUERIES: &'static dyn RemoteQueries<Self> = &Features;
     const REQUESTS: &'static dyn RequestRules<Self> = &Features;
+    const TRANSACTIONS: Option<&'static dyn Transactions<Self>> = Some(&Features);
     type Command = AgentCommand;
     type Reply = AgentReply;
     type Query = AgentQuery;

@@ -59,6 +59,7 @@
 
 #[doc(hidden)]
 pub mod encoded;
+mod batch;
 mod finding;
 #[cfg(feature = "node")]
 mod selecting;
@@ -83,6 +84,7 @@ use crate::error::AgentError;
 use crate::id::AgentId;
 use crate::state_machine::registry::Registry;
 
+pub use self::batch::{BatchAgent, BatchItem};
 pub use self::shard::calls::{CallKind, HeldCall};
 
 /// A test environment that runs agents in memory.
@@ -317,11 +319,22 @@ impl<A: Agent> TestAgent<'_, A> {
 }
 
 impl<A: Agent> TakesCommands<A> for TestAgent<'_, A> {
-    type Output<R: 'static, T, E, F> = Result<R, AgentError>;
+    type Output<R: 'static, T: 'static, E: 'static, F> = Result<R, AgentError>;
 
     #[track_caller]
-    fn take<R: 'static, T, E, F>(&self, command: A::Command, read: fn(A::Reply) -> Option<R>) -> Result<R, AgentError> {
-        read(self.command(command)?).ok_or_else(|| self.malformed("the reply is that of another method"))
+    fn take<R: 'static, T: 'static, E: 'static, F>(
+        &self,
+        command: A::Command,
+        read: fn(A::Reply) -> Option<R>,
+    ) -> Result<R, AgentError> {
+        let reply = self.command(command);
+        if let Err(AgentError::CallRefused(call)) = &reply
+            && let Some(module) = self.agents.shard.borrow().module(&call.agent)
+            && let Some(result) = call.as_result::<R, T, E>(module)
+        {
+            return Ok(result);
+        }
+        read(reply?).ok_or_else(|| self.malformed("the reply is that of another method"))
     }
 }
 

@@ -324,9 +324,6 @@ pub(crate) enum CtlCommand {
         /// Leave out these keyspaces
         #[arg(long, value_name = "KEYSPACE", value_delimiter = ',')]
         without: Vec<String>,
-        /// Never make commands wait. The shards are then read at different moments
-        #[arg(long)]
-        no_pause: bool,
     },
     /// Restores a backup. If the restore is interrupted, run it again
     Restore(RestoreArgs),

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use dist_agent_api::time::time_text;
 use dist_agent_api::{Location, has_credentials, slip};
-use dist_agent_backup::saving::{self, Saved, Wanted};
+use dist_agent_backup::saving::{self, Saved};
 use dist_agent_backup::syncing::{SyncingWriter, sync};
 use dist_agent_backup::{Error, file_error, store};
 use dist_agent_dev::signals;
@@ -24,7 +24,7 @@ use super::{Answer, Client, CtlError};
 const MAX_BEGINNINGS: u32 = 3;
 
 /// Writes a backup. If the backup goes to standard output, prints the summary on standard error, and returns `None`.
-pub(super) fn save(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<Option<Answer>, CtlError> {
+pub(super) fn save(client: &Client, file: &Path, without: &[String]) -> Result<Option<Answer>, CtlError> {
     let location = Location::of_path(file);
     if store::is_url(location.expose()) || has_credentials(file) {
         return Err(CtlError::Input(format!(
@@ -43,14 +43,14 @@ pub(super) fn save(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<O
     let is_output = output.is_some();
     let stream = if is_output { output } else { stream(file).map_err(failed)? };
     let Saved { moment, counts, requests, too_large } = match stream {
-        Some(stream) => write(client, file, stream, wanted)?,
+        Some(stream) => write(client, file, stream, without)?,
         None => {
             let file = resolve_links(file);
-            replace(client, &file, wanted).inspect(|saved| report_file(client, &file, saved))?
+            replace(client, &file, without).inspect(|saved| report_file(client, &file, saved))?
         }
     };
     let name = if is_dash { "standard output".to_owned() } else { file.display().to_string() };
-    let (moment, without) = (moment.map(time_text), wanted.without);
+    let moment = moment.map(time_text);
     let json = json!({
         "file": name, "saved": counts, "too_large": too_large, "without": without, "moment": moment,
         "idempotency_keys": requests,
@@ -58,7 +58,7 @@ pub(super) fn save(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<O
     let mut text = format!("{} are in {name}", counts.text());
     text += &match moment {
         Some(time) => format!(", as they were at {time}\n"),
-        None => "\nthe shards were read at different moments, because of --no-pause\n".to_owned(),
+        None => "\nthe shards were read at different moments, because the nodes run an early release\n".to_owned(),
     };
     if !without.is_empty() {
         text += &format!("left out because of --without: {}\n", without.join(", "));
@@ -119,13 +119,13 @@ fn resolve_links(file: &Path) -> PathBuf {
 }
 
 /// Writes the backup to a temporary file, and then renames it to `file`. So `file` never contains a partial backup.
-fn replace(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<Saved, Error> {
+fn replace(client: &Client, file: &Path, without: &[String]) -> Result<Saved, Error> {
     // Two backups to the same file must not share the temporary file. In containers, they may have the same process id.
     let partial = with_suffix(file, &format!(".{:08x}.partial", dist_agent_dev::random::number() as u32));
     let failed = |error: io::Error| file_error(&partial, &error);
     let unfinished = partial.clone();
     signals::before_end(move || drop(fs::remove_file(unfinished))).map_err(failed)?;
-    let attempt = || write(client, &partial, create_private(&partial).map_err(failed)?, wanted);
+    let attempt = || write(client, &partial, create_private(&partial).map_err(failed)?, without);
     let saved = until_complete("backup", attempt).and_then(|saved| {
         fs::rename(&partial, file).map_err(|error| file_error(file, &error))?;
         Ok(saved)
@@ -174,10 +174,10 @@ fn create_private(file: &Path) -> io::Result<File> {
 }
 
 /// Writes all blocks.
-fn write(client: &Client, path: &Path, out: File, wanted: Wanted<'_>) -> Result<Saved, Error> {
+fn write(client: &Client, path: &Path, out: File, without: &[String]) -> Result<Saved, Error> {
     let (mut out, mut progress) = (BufWriter::new(SyncingWriter::new(out)), Progress::new("saved"));
     let show = &mut |block: &_, bytes| progress.add(block, bytes);
-    let saved = client.with_nodes(|nodes| saving::write_file(nodes, (path, &mut out), wanted, show))?;
+    let saved = client.with_nodes(|nodes| saving::write_file(nodes, (path, &mut out), without, show))?;
     let synced = out.into_inner().map_err(IntoInnerError::into_error).and_then(|out| sync(&out.file));
     synced.map_err(|error| file_error(path, &error))?;
     Ok(saved)

@@ -32,6 +32,7 @@ pub(super) fn heading(change: &ChangeRow) -> String {
 /// Lists what a change has altered.
 pub(super) fn details(change: &ChangeRow) -> Vec<String> {
     let mut lines = Vec::from_iter(change.reply.iter().map(|reply| format!("reply: {}", shortened(reply))));
+    lines.extend(change.together.iter().map(|agents| format!("together with: {}", agents.join(", "))));
     lines.extend(state((change.existed, change.before.as_ref()), (change.exists, change.after.as_ref())));
     for ChangedCollection { name, before, after } in &change.collections {
         lines.push(format!("{name}: {before} -> {after} rows"));

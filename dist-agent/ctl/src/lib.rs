@@ -326,9 +326,7 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         CtlCommand::Recover { apply: None, .. } => recovery::plan(client),
         CtlCommand::Recover { apply: Some(file), .. } => recovery::apply(client, file),
         CtlCommand::Backups(command) => backups::run(client, command, args.output),
-        CtlCommand::Backup { file, without, no_pause } => {
-            return backup::save(client, file, dist_agent_backup::saving::Wanted { without, pauses: !no_pause });
-        }
+        CtlCommand::Backup { file, without } => return backup::save(client, file, without),
         CtlCommand::Restore(args) => restore::run(client, args),
         CtlCommand::Export(_) => unreachable!("`run` handles the commands that need the program's modules"),
         CtlCommand::Events => match events::print(client, args.output)? {},

@@ -90,8 +90,10 @@ class Org(Agent, name="org", show_state=True):
     def digest_now(self) -> None:
         self.digest()
 
-    def take_number(self) -> int:
+    def open_ticket(self, form: Form, text: Text) -> int:
+        """Returns the ticket's number. If the ticket cannot be opened, the number stays free."""
         self.last_number += 1
+        self.cx.call(Ticket.open, str(self.last_number), form, text).atomic()
         return self.last_number
 
 
@@ -181,20 +183,16 @@ class Ticket(Agent, name="ticket", show_state=True, tells=Event):
         return self.customer, self.created
 
     def draft(self) -> None:
-        """Reserves credits, lets the model draft a reply, and then charges the credits that it has used."""
+        """Reserves credits, lets the model draft a reply, and then charges the credits that it has used.
+
+        If too few credits are left, the caller gets the budget's refusal, and no draft begins.
+        """
         if self.is_drafting:
             raise Refusal("a draft is being written: wait for it")
         self.is_drafting = True
         hold = {"hold": self.cx.id.key, "units": {"credits": MAX_DRAFT_CREDITS}, "for_ms": HOLD_MS}
-        self.cx.send("budget", "drafts", {"reserve": hold}).then(self.reserved).or_else(self.not_reserved)
-
-    @internal
-    def reserved(self) -> None:
+        self.cx.send("budget", "drafts", {"reserve": hold}).atomic()
         self.cx.run(write_draft).then(self.drafted).or_else(self.not_drafted)
-
-    @internal
-    def not_reserved(self) -> None:
-        self._end_draft(Event(kind="not_drafted", text="too few credits are left"))
 
     @internal
     def drafted(self, draft: Draft) -> None:

@@ -124,8 +124,8 @@ def test_a_draft_costs_only_the_credits_that_it_has_used(agents: TestAgents) -> 
     first, second = (agents.get(Ticket, "acme", str(open_ticket())) for _ in range(2))
     post("/tickets/1/draft", status=202)
     post("/tickets/1/draft", status=409)
-    post("/tickets/2/draft", status=202)
-    assert (credits_left(), agents.take_told(second)[-1]["text"]) == (10, "too few credits are left")
+    assert "budget/drafts has refused" in post("/tickets/2/draft", status=409)["detail"]
+    assert (credits_left(), second.is_drafting) == (10, False)
     agents.take_task(write_draft).fail("the model is down")
     assert (credits_left(), agents.take_told(first)[-1]["text"]) == (50, "the model is down")
     for left in (43, 36):

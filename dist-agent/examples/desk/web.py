@@ -91,10 +91,7 @@ async def put_customer(org: Tenant, customer: Name, name: Annotated[Name, Body(e
 
 @api.post("/tickets")
 async def open_ticket(org: Tenant, key: Key, form: Form, text: Annotated[Text, Body()]) -> int:
-    """If the server dies between the two commands, the repeated request gets the same number, and continues."""
-    number = await cluster.agent(org, Org, "org").with_options(key=key).call(Org.take_number)
-    await ticket_of(org, number).with_options(key=key).call(Ticket.open, form, text)
-    return number
+    return await cluster.agent(org, Org, "org").with_options(key=key).call(Org.open_ticket, form, text)
 
 
 @api.get("/tickets/{number}")

@@ -8,7 +8,6 @@ pub mod agent {
 
     pub struct Account {
         credentials: Credentials,
-        has_customer: bool,
     }
 
     pub struct Credentials {
@@ -21,23 +20,13 @@ pub mod agent {
         #[internal]
         pub fn open(cx: &mut Context<Self>, credentials: Credentials) -> Self {
             let email = cx.id().key().into();
-            cx.to::<Customer>(&credentials.customer).open(email).then(|me| me.opened()).or_else(|me| me.close());
-            Self { credentials, has_customer: false }
-        }
-
-        #[internal]
-        pub fn opened(&mut self) {
-            self.has_customer = true;
+            cx.to::<Customer>(&credentials.customer).open(email).atomic();
+            Self { credentials }
         }
 
         #[internal]
         pub fn close(&mut self, cx: &mut Context<Self>) {
             cx.erase();
-        }
-
-        /// Whether the account's customer exists.
-        pub fn is_ready(&self) -> bool {
-            self.has_customer
         }
 
         /// The query is internal, so no HTTP client can call it, not even an admin.

@@ -32,7 +32,7 @@ pub mod agent {
 
         /// Erases the customer, with the wallet and the account. The orders stay, for the books.
         pub fn leave(&mut self, cx: &mut Context<Self>) {
-            cx.to::<Account>(&self.email).close().if_exists();
+            cx.to::<Account>(&self.email).close().atomic();
             cx.erase();
         }
 

@@ -75,7 +75,7 @@ pub mod agent {
             self.change(cx, seat, SeatState::Free);
         }
 
-        /// Reserves seats, and returns their price. An `Err` discards all changes, so an order gets all seats or none.
+        /// Reserves seats, and returns their price. An `Err` discards all changes, also those of the order's other events.
         #[internal]
         pub fn reserve(
             &mut self,

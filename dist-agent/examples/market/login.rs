@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
 use super::account::agent::{Account, Credentials};
-use super::routes::{MAX_WAIT, UNFINISHED};
 use super::types::SHOP;
 
 const SESSION: Duration = Duration::from_secs(3_600);
@@ -52,26 +51,22 @@ async fn sign_up(State(node): State<NodeHandle>, Json(login): Json<Login>) -> Re
     let customer = credentials.customer.clone();
     let account = node.agents().get::<Account>(SHOP, &login.key())?;
     match account.open(credentials).await {
-        Ok(()) => begin_session(&node, &login.key(), customer).await,
+        Ok(()) => begin_session(&node, customer),
         Err(error) if error.code() == ErrorCode::AlreadyExists => log_in(State(node), Json(login)).await,
         Err(error) => Err(error.into()),
     }
 }
 
 async fn log_in(State(node): State<NodeHandle>, Json(login): Json<Login>) -> Result<Json<Session>> {
-    let email = login.key();
-    let account = node.agents().get::<Account>(SHOP, &email)?;
+    let account = node.agents().get::<Account>(SHOP, &login.key())?;
     let Credentials { customer, salt, password_hash } = account.credentials().optional().await?.ok_or(WRONG_LOGIN)?;
     let password = login.password.into_bytes();
     let verify = move || pbkdf2::verify(PBKDF2_HMAC_SHA256, HASH_ROUNDS, &salt, &password, &password_hash);
     hashing(verify).await?.map_err(|_| WRONG_LOGIN)?;
-    begin_session(&node, &email, customer).await
+    begin_session(&node, customer)
 }
 
-/// Waits until the customer exists, so that the first request with the token finds the wallet.
-async fn begin_session(node: &NodeHandle, email: &str, customer: String) -> Result<Json<Session>> {
-    let account = node.agents().get::<Account>(SHOP, email)?;
-    account.is_ready().until(MAX_WAIT, |is_ready: &bool| *is_ready).await?.ok_or(UNFINISHED)?;
+fn begin_session(node: &NodeHandle, customer: String) -> Result<Json<Session>> {
     Ok(Json(Session { token: node.sign_token(&customer, SESSION, &[])?, customer }))
 }
 

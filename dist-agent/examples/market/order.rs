@@ -1,19 +1,20 @@
 //! The checkout. An order gets all its seats and is paid, or it returns all that it has taken.
 //!
 //! ```text
-//! reserve the seats of each event ──► debit the wallet ──► charge the card ──► Paid
-//!                │                           │                    │
-//!                └───────────────────────────┴────────────────────┴──────────► Failed
+//! reserve all seats ──► debit the wallet ──► charge the card ──► Paid
+//!                              │                    │
+//!                              └────────────────────┴──────────► Failed
 //! ```
 //!
-//! Each step is stored together with the call that begins the next one. So an order finishes even if nodes die, or its
-//! buyer disconnects. Only one call is under way at a time, so a failed order knows exactly what it must return.
+//! The order and its reservations are one transaction, so a taken seat leaves nothing to undo. A card cannot take part
+//! in a transaction, so the payment has steps. Each step is stored together with the call that begins the next one. So
+//! an order finishes even if nodes die, or its buyer disconnects.
 
 #[dist_agent::agent("order")]
 pub mod agent {
     use std::time::Duration;
 
-    use dist_agent::{AgentId, Context, Failure, LogTime};
+    use dist_agent::{AgentId, Context, LogTime};
     use serde_json::json;
 
     use super::super::types::{Bill, Cart, Line, Payment, Refusal, SHOP};
@@ -26,14 +27,14 @@ pub mod agent {
         customer: String,
         cart: Cart,
         placed: LogTime,
-        /// The number of the cart's lines whose seats are reserved.
-        reserved_lines: u32,
+        /// The number of the cart's lines whose prices have arrived.
+        priced_lines: u32,
         bill: Bill,
         status: Status,
     }
 
     pub enum Status {
-        Reserving,
+        Debiting,
         Charging,
         Paid(LogTime),
         Failed(Refusal),
@@ -48,42 +49,25 @@ pub mod agent {
 
     impl Order {
         #[internal]
-        pub fn place(cx: &mut Context<Self>, customer: String, cart: Cart) -> Result<Self, String> {
-            check_cart(&cart)?;
+        pub fn place(cx: &mut Context<Self>, customer: String, cart: Cart) -> Result<Self, Refusal> {
+            check_cart(&cart).map_err(|message| Refusal::Other { message })?;
+            for Line { event, seats } in &cart.lines {
+                let order = cx.id().key().into();
+                cx.to::<Event>(event).reserve(order, customer.clone(), seats.clone()).atomic().then(|me| me.priced());
+            }
             let (placed, bill) = (cx.now(), Bill::default());
-            let order = Self { customer, cart, placed, reserved_lines: 0, bill, status: Status::Reserving };
-            order.take_next(cx);
-            Ok(order)
+            Ok(Self { customer, cart, placed, priced_lines: 0, bill, status: Status::Debiting })
         }
 
-        /// Reserves the next line of the cart. After the last line, debits the wallet.
-        fn take_next(&self, cx: &mut Context<Self>) {
-            if let Some(Line { event, seats }) = self.cart.lines.get(self.reserved_lines as usize) {
-                cx.to::<Event>(event)
-                    .reserve(cx.id().key().into(), self.customer.clone(), seats.clone())
-                    .then(|me| me.reserved())
-                    .or_else(|me| me.not_reserved(event.clone()));
-            } else {
+        pub fn priced(&mut self, cx: &mut Context<Self>, #[reply] cents: u64) {
+            self.priced_lines += 1;
+            self.bill.total_cents += cents;
+            if self.priced_lines as usize == self.cart.lines.len() {
                 cx.to::<Customer>(&self.customer)
                     .debit(self.bill.total_cents.min(self.cart.max_wallet_cents))
                     .then(|me| me.debited())
                     .or_else(|me| me.fail(Refusal::NoSuchCustomer));
             }
-        }
-
-        pub fn reserved(&mut self, cx: &mut Context<Self>, #[reply] cents: u64) {
-            self.reserved_lines += 1;
-            self.bill.total_cents += cents;
-            self.take_next(cx);
-        }
-
-        pub fn not_reserved(&mut self, cx: &mut Context<Self>, event: String, #[reason] failure: Failure<Refusal>) {
-            let refusal = match failure {
-                Failure::Refused(refusal) => refusal,
-                Failure::NotFound => Refusal::NoSuchEvent { event },
-                other => Refusal::Other { message: format!("{other:?}") },
-            };
-            self.fail(cx, refusal);
         }
 
         pub fn debited(&mut self, cx: &mut Context<Self>, #[reply] wallet_cents: u64) {
@@ -130,7 +114,7 @@ pub mod agent {
 
         fn finish(&mut self, cx: &mut Context<Self>) {
             let is_paid = matches!(self.status, Status::Paid(_));
-            for Line { event, seats } in &self.cart.lines[..self.reserved_lines as usize] {
+            for Line { event, seats } in &self.cart.lines {
                 cx.to::<Event>(event).settle(cx.id().key().into(), seats.clone(), is_paid);
             }
             cx.timer("payment").cancel();
@@ -156,7 +140,6 @@ pub mod agent {
         }
     }
 
-    /// Refuses a cart on which a later step would fail, because that step would become a dead letter.
     fn check_cart(cart: &Cart) -> Result<(), String> {
         let seats: usize = cart.lines.iter().map(|line| line.seats.len()).sum();
         if !(1..=MAX_SEATS).contains(&seats) {

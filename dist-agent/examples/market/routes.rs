@@ -8,17 +8,17 @@ use dist_agent::axum::http::StatusCode;
 use dist_agent::axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use dist_agent::axum::routing::{MethodRouter, get, put};
 use dist_agent::axum::{Json, Router, response::Result};
-use dist_agent::{AgentError, EndUser, LogTime, NodeHandle, errors::ErrorCode, search::FoundPage};
+use dist_agent::{AgentError, EndUser, Failure, LogTime, NodeHandle, errors::ErrorCode, search::FoundPage};
 use serde::{Deserialize, Serialize};
 
 use super::event::agent::{Event, Listing};
 use super::order::agent::{Order, Status, Summary};
 use super::sinks;
-use super::types::{Cart, SHOP};
+use super::types::{Bill, Cart, Refusal, SHOP};
 
 /// How long a request waits for steps across agents, before it is answered with [`UNFINISHED`].
-pub const MAX_WAIT: Duration = Duration::from_secs(8);
-pub const UNFINISHED: (StatusCode, &str) = (StatusCode::GATEWAY_TIMEOUT, "the request is still running: repeat it");
+const MAX_WAIT: Duration = Duration::from_secs(8);
+const UNFINISHED: (StatusCode, &str) = (StatusCode::GATEWAY_TIMEOUT, "the request is still running: repeat it");
 const MAX_BODY_BYTES: usize = 16 << 10;
 /// The id of an order is stored and exported with each of its seats.
 const MAX_ORDER_ID_CHARS: usize = 64;
@@ -52,9 +52,16 @@ async fn check_out(
     }
     let key = format!("{}.{id}", user.subject());
     let order = node.agents().get::<Order>(SHOP, &key)?;
-    match order.place(user.subject().into(), cart).await {
-        Err(error) if error.code() == ErrorCode::AlreadyExists => {}
-        placed => placed?.map_err(|reason| (StatusCode::BAD_REQUEST, reason))?,
+    let refusal = match order.place(user.subject().into(), cart.clone()).await {
+        Ok(Err(Refusal::Other { message })) => return Err((StatusCode::BAD_REQUEST, message).into()),
+        Err(error) if error.code() == ErrorCode::AlreadyExists => None,
+        Err(AgentError::CallRefused(call)) if call.failure::<Event, Refusal>() == Failure::NotFound => {
+            Some(Refusal::NoSuchEvent { event: call.agent.key().into() })
+        }
+        placed => placed?.err(),
+    };
+    if let Some(status) = refusal.map(Status::Failed) {
+        return Ok(Json(Summary { order: key, lines: cart.lines, bill: Bill::default(), status }));
     }
     let is_final = |summary: &Summary| matches!(summary.status, Status::Paid(_) | Status::Failed(_));
     Ok(Json(order.summary().until(MAX_WAIT, is_final).await?.ok_or(UNFINISHED)?))

@@ -30,7 +30,7 @@ fn market() -> TestAgents {
 }
 
 /// Places an order for Ann.
-fn buy(agents: &TestAgents, order: &str, lines: &[(&str, &[u32])]) -> Result<Status, String> {
+fn buy(agents: &TestAgents, order: &str, lines: &[(&str, &[u32])]) -> Result<Status, Refusal> {
     let lines = lines.iter().map(|&(event, seats)| Line { event: event.into(), seats: seats.into() }).collect();
     let cart = Cart { lines, max_wallet_cents: u64::MAX, card: "valid".into() };
     agents.get::<Order>(SHOP, order).place("ann".into(), cart).unwrap()?;
@@ -77,7 +77,7 @@ fn a_buyer_learns_which_seat_was_taken_and_keeps_none() {
     let agents = market();
     agents.get_as::<Event>(user("bob"), SHOP, "rock").hold(2).unwrap().unwrap();
     let taken = Refusal::SeatTaken { event: "rock".into(), seat: 2 };
-    assert_eq!(buy(&agents, "o", &[("jazz", &[1]), ("rock", &[1, 2, 3])]), Ok(Status::Failed(taken)));
+    assert_eq!(buy(&agents, "o", &[("jazz", &[1]), ("rock", &[1, 2, 3])]), Err(taken));
     assert_eq!((free_seats(&agents, "jazz"), free_seats(&agents, "rock")), (vec![1, 2, 3], vec![1, 3]));
     assert_eq!(agents.get::<Customer>(SHOP, "ann").balance(), Ok(1_500));
 }
@@ -86,11 +86,10 @@ fn a_buyer_learns_which_seat_was_taken_and_keeps_none() {
 fn no_cart_causes_a_dead_letter() {
     let agents = market();
     for (event, seat, refusal) in [
-        ("opera", 1, Refusal::NoSuchEvent { event: "opera".into() }),
         ("rock", 0, Refusal::NoSuchSeat { event: "rock".into(), seat: 0 }),
         ("jazz", 1, Refusal::SeatTaken { event: "jazz".into(), seat: 1 }),
     ] {
-        assert_eq!(buy(&agents, event, &[("jazz", &[1]), (event, &[seat])]), Ok(Status::Failed(refusal)));
+        assert_eq!(buy(&agents, event, &[("jazz", &[1]), (event, &[seat])]), Err(refusal));
     }
     assert!(buy(&agents, "o", &[]).is_err());
     assert!(buy(&agents, "o", &[("jazz", &[1; 101])]).is_err());
@@ -120,7 +119,7 @@ fn orders_do_not_revive_an_erased_customer() {
     assert_eq!(buy(&agents, "late", &[("jazz", &[3])]), Ok(Status::Failed(Refusal::NoSuchCustomer)));
     assert_eq!(free_seats(&agents, "jazz"), [1, 2, 3]);
     assert!(agents.get::<Customer>(SHOP, "ann").balance().unwrap_err().is_not_found());
-    assert!(agents.get::<Account>(SHOP, "ann@example.org").is_ready().unwrap_err().is_not_found());
+    assert!(agents.get::<Account>(SHOP, "ann@example.org").credentials().unwrap_err().is_not_found());
 }
 
 #[test]

@@ -66,6 +66,7 @@ impl<'a> ChangeWriter<'a> {
             cause: cause_name(change.cause).to_owned(),
             to: if let Cause::Rewind(to) = change.cause { Some(rfc3339(to)) } else { None },
             caller: (change.caller != Caller::Unknown).then(|| change.caller.to_string()),
+            together: (!change.together.is_empty()).then(|| change.together.iter().map(ToString::to_string).collect()),
             method: change.command.as_ref().and_then(|command| self.method(command)),
             command: self.command("command", module, change.command.as_ref()),
             reply: self.value("reply", change.reply.as_ref(), |_, bytes| codecs.get(module)?.stored_reply(bytes)),

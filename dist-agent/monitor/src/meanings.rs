@@ -203,7 +203,7 @@ mod tests {
             "batched-comm/src/stats.rs",
             "raft-fleet/src/fleet/health.rs",
             "raft-kv/src/kv.rs",
-            "raft-kv/src/kv/keyspace/atomic.rs",
+            "raft-kv/src/kv/keyspace/driving.rs",
             "raft-kv/src/routing/transactions.rs",
         ];
         sources.extend(lower.map(|path| folder.join("..").join(path)));

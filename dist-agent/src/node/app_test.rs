@@ -18,6 +18,7 @@ use dist_agent_app::pool::Pool;
 use dist_agent_app::stored;
 use dist_agent_app::task_call::TaskCall;
 use dist_agent_app::versions::TypeRecord;
+use dist_agent_auth::Action;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::state_machine::registry::Registry;
 use dist_agent_core::testing::HeldCall;
@@ -31,6 +32,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::app;
+use super::http::agents::atomic;
 
 /// Separates a response from the text that agents in Rust may have printed.
 const RESPONSE_MARK: char = '\x1e';
@@ -45,6 +47,8 @@ enum Request {
     Load(PathBuf),
     Command(String, TestCaller, String),
     Query(String, TestCaller, String),
+    /// Runs the items of an atomic batch in a quota, and returns the JSON of a node's answer.
+    Atomically(String, TestCaller, String),
     /// Returns an agent's state with its version, or `null`.
     State(String),
     /// Returns the keys of the selected agents.
@@ -168,6 +172,12 @@ impl Test {
                 let query = codec.query(json.as_bytes(), Integers::Exact).map_err(invalid)?;
                 let answer = self.agents.query(&id, query, &caller.parse()?)?;
                 codec.answer(&answer).map_err(failed)??.get().into()
+            }
+            Request::Atomically(quota, caller, json) => {
+                let items: Vec<_> = parse(json.as_bytes())?;
+                let admit = |id: &AgentId, _: Action<'_>| Ok((self.codec(id.module())?, self.agents.module(id)));
+                let (calls, shapes) = atomic::read((&quota, &caller.parse()?, Integers::Exact), &items, admit)?;
+                serde_json::to_string(&atomic::write(&shapes, &self.agents.atomically(calls)?)?).map_err(failed)?.into()
             }
             Request::State(id) => match self.agents.state(&AgentId::from_stored(&id)?) {
                 Some(state) => json!([state.version, stored::state(state).map_err(failed)?]),

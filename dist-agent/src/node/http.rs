@@ -7,7 +7,7 @@ pub(crate) mod readiness;
 pub(crate) mod plain_page;
 mod about;
 mod monitoring;
-mod agents;
+pub(super) mod agents;
 mod backup;
 mod cluster;
 mod last_backup;

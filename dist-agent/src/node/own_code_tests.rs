@@ -470,13 +470,11 @@ async fn keyspaces_of_own_types_work_beside_plain_ones_and_are_saved_and_restore
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("backup");
     let ctl = async |command: &str, flags: &str| node.ctl(&format!("{command} {} {flags}", file.display())).await;
-    for flags in ["", "--no-pause"] {
-        assert_eq!(ctl("backup", flags).await, std::process::ExitCode::SUCCESS, "{flags}");
-        items.command("tea", 8).await.unwrap();
-        for (flags, left) in [("--dry-run", 8), ("--keep-existing", 8), ("--replace --only-keyspace items", 7)] {
-            assert_eq!(ctl("restore", flags).await, std::process::ExitCode::SUCCESS, "{flags}");
-            assert_eq!(items.query("tea", ()).await, Ok(left), "{flags}");
-        }
+    assert_eq!(ctl("backup", "").await, std::process::ExitCode::SUCCESS);
+    items.command("tea", 8).await.unwrap();
+    for (flags, left) in [("--dry-run", 8), ("--keep-existing", 8), ("--replace --only-keyspace items", 7)] {
+        assert_eq!(ctl("restore", flags).await, std::process::ExitCode::SUCCESS, "{flags}");
+        assert_eq!(items.query("tea", ()).await, Ok(left), "{flags}");
     }
     handle.kv().delete_keyspace("items").await.unwrap();
     assert_eq!(ctl("restore", "--keep-existing").await, std::process::ExitCode::SUCCESS);

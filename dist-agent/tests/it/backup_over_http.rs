@@ -137,20 +137,18 @@ fn no_request_runs_again_after_a_restore_even_if_its_agent_or_key_was_removed() 
     client.delete("/v1/agents/default/counter/0").expect(204);
     (0..6).for_each(|target| drop(client.delete(&format!("/v1/kv/demo/{target}")).expect(204)));
     let path = file.to_str().unwrap();
-    for backup in [&["backup", path][..], &["backup", path, "--no-pause"]] {
-        // For each agent and key, `_web:0` and `_web:7` share one record.
-        assert_eq!(ctl(client, backup).1["idempotency_keys"], 6 * 2 + 6 * 2 + 1);
-        let other = Cluster::start(1, true, &[]);
-        let client = other.client(0);
-        put_keyspace(client, "demo", r#"{"min_shards": 4}"#);
-        let (code, _, error) = ctl(client, &["restore", path]);
-        assert_eq!(code, 0, "{error}");
-        send_all(client);
-        for target in 0..6 {
-            client.get(&format!("/v1/kv/demo/{target}")).expect(404);
-            let count = client.post(&format!("/v1/agents/default/counter/{target}/query"), "\"get\"").json();
-            assert_eq!(count["answer"], json!((target > 0).then_some(3)));
-        }
+    // For each agent and key, `_web:0` and `_web:7` share one record.
+    assert_eq!(ctl(client, &["backup", path]).1["idempotency_keys"], 6 * 2 + 6 * 2 + 1);
+    let other = Cluster::start(1, true, &[]);
+    let client = other.client(0);
+    put_keyspace(client, "demo", r#"{"min_shards": 4}"#);
+    let (code, _, error) = ctl(client, &["restore", path]);
+    assert_eq!(code, 0, "{error}");
+    send_all(client);
+    for target in 0..6 {
+        client.get(&format!("/v1/kv/demo/{target}")).expect(404);
+        let count = client.post(&format!("/v1/agents/default/counter/{target}/query"), "\"get\"").json();
+        assert_eq!(count["answer"], json!((target > 0).then_some(3)));
     }
 
     // An older `ctl` does not ask for idempotency keys, and knows only the kinds of blocks up to 7.
@@ -303,17 +301,22 @@ fn a_backup_writes_through_links_and_pipes() {
     let folder = cluster.directory().join("backups");
     fs::create_dir_all(folder.join("old")).unwrap();
     let at = |name: &str| folder.join(name);
-    // With `--no-pause`, a backup contains no timestamp, so all backups of the same data have the same bytes.
-    let save = |name: &str| ctl(client, &["backup", "--no-pause", at(name).to_str().unwrap()]);
+    let save = |name: &str| ctl(client, &["backup", at(name).to_str().unwrap()]);
     assert_eq!(save("whole").0, 0);
-    let whole = fs::read(at("whole")).unwrap();
+    // Backups of the same data differ only in their time.
+    let content = |bytes: &[u8]| {
+        let copy = cluster.directory().join("copy");
+        fs::write(&copy, bytes).unwrap();
+        (bytes.len(), crate::support::read_backup(&copy).split_off(1))
+    };
+    let whole = content(&fs::read(at("whole")).unwrap());
 
     fs::write(at("old/first"), "before").unwrap();
     for (link, target) in [("link", "old/first"), ("to-nothing-yet", "old/second")] {
         symlink(target, at(link)).unwrap();
         let (code, _, error) = save(link);
         assert_eq!((code, fs::read_link(at(link)).unwrap().to_str()), (0, Some(target)), "{error}");
-        assert!(fs::read(at(target)).unwrap() == whole, "{target}");
+        assert!(content(&fs::read(at(target)).unwrap()) == whole, "{target}");
         assert_eq!(at(target).metadata().unwrap().permissions().mode() & 0o777, 0o600, "{target} is private");
     }
     symlink("ring", at("ring")).unwrap();
@@ -324,25 +327,20 @@ fn a_backup_writes_through_links_and_pipes() {
     let reader = std::thread::spawn(move || fs::read(pipe).unwrap());
     let (code, answer, error) = save("pipe");
     assert_eq!((code, &answer["saved"]["quotas"]), (0, &json!(2)), "{error}");
-    assert!(reader.join().unwrap() == whole && fs::metadata(at("pipe")).unwrap().file_type().is_fifo());
+    assert!(content(&reader.join().unwrap()) == whole && fs::metadata(at("pipe")).unwrap().file_type().is_fifo());
 
     // Write the backup through a symlink that points to the standard output, as `/dev/stdout` does.
     symlink("/dev/fd/1", at("output")).unwrap();
     let url = format!("http://{}", client.address);
     let output = |to: Stdio| {
-        let output = program()
-            .args(["ctl", "--http", &url, "backup", "--no-pause"])
-            .arg(at("output"))
-            .stdout(to)
-            .output()
-            .unwrap();
+        let output = program().args(["ctl", "--http", &url, "backup"]).arg(at("output")).stdout(to).output().unwrap();
         assert!(output.status.success() && String::from_utf8_lossy(&output.stderr).contains("2 quotas"), "{output:?}");
         output.stdout
     };
-    assert!(output(Stdio::piped()) == whole);
+    assert!(content(&output(Stdio::piped())) == whole);
     fs::write(at("log"), "before").unwrap();
     output(File::options().append(true).open(at("log")).unwrap().into());
-    assert!(fs::read(at("log")).unwrap() == [b"before", &whole[..]].concat());
+    assert!(content(fs::read(at("log")).unwrap().strip_prefix(b"before").unwrap()) == whole);
 
     let mut left: Vec<_> = fs::read_dir(&folder).unwrap().chain(fs::read_dir(at("old")).unwrap()).collect();
     left.retain(|entry| entry.as_ref().unwrap().path().extension().is_some());

@@ -351,3 +351,29 @@ fn only_allowed_origins_may_write_and_read_answers() {
     let password = format!("Basic {}", BASE64_STANDARD.encode(format!("op:{ADMIN}")));
     client.send("POST", path, &[("origin", PAGE), ("authorization", &password)], Some(PUBLISH.as_bytes())).expect(403);
 }
+
+#[test]
+fn each_item_of_an_atomic_batch_needs_the_rights_of_a_single_call() {
+    let (site, ann) = (Site::start(), token(json!({})));
+    let append = |key: &str| json!({"module": "list", "key": key, "command": {"append": {"value": 1}}});
+    let query = |key: &str, query: Value| json!({"module": "list", "key": key, "query": query});
+    let send = |token: &str, key: &str, items: Value| {
+        let body = json!({"atomic": true, "commands": items}).to_string();
+        site.send(token, "POST /v1/agents/q", &[("idempotency-key", key)], &body)
+    };
+    for _ in 0..2 {
+        let items = json!([append("ann/1"), append("ann/2"), append("ann/1")]);
+        assert_eq!(
+            send(&ann, "a", items).expect(200).json(),
+            json!({"results": [{"reply": 0}, {"reply": 0}, {"reply": 1}]})
+        );
+    }
+    send(&ann, "b", json!([append("ann/1"), append("bob/1")])).expect_error(403, "forbidden");
+    send(&ann, "c", json!([append("ann/1"), query("ann/2", json!("count"))])).expect_error(403, "forbidden");
+    let missing = send(&ann, "d", json!([append("ann/1"), query("ann/3", json!({"oldest": {}}))])).expect(404).json();
+    assert_eq!((&missing["error"], &missing["agent"]), (&json!("agent_not_found"), &json!("q/list/ann/3")));
+    send(&ann, "e", Value::from(vec![append("ann/1"); 129])).expect_error(413, "too_large");
+    send(&ann, "f", json!([{"module": "list", "key": "ann/1"}])).expect_error(400, "invalid_request");
+    let counts = send(ADMIN, "g", json!([query("ann/1", json!("count")), query("ann/2", json!("count"))]));
+    assert_eq!(counts.expect(200).json(), json!({"results": [{"reply": 2}, {"reply": 1}]}));
+}

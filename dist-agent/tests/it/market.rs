@@ -56,7 +56,7 @@ fn customers_log_in_learn_why_orders_fail_and_have_only_their_own_rights() {
     shop.call(OPERATOR, "account/ann%40example.org/query", json!({"credentials": {}})).expect(403);
     assert!(matches!(shop.send(&bob.token, "GET /api/revenue?start=0&end=1", &Value::Null).status, 401 | 403));
     assert_eq!(shop.get("/api/cities/atlantis?from=0")["items"], json!([]));
-    assert_eq!(audit(&shop, &services, &customers, &["jazz"]).len(), 4);
+    assert_eq!(audit(&shop, &services, &customers, &["jazz"]).len(), 2);
 
     shop.call(OPERATOR, "office/main/command", json!({"close_day": {}})).expect(200);
     let reports = || shop.call(OPERATOR, "office/main/query", json!({"reports": {}})).expect(200).json();
@@ -126,8 +126,8 @@ fn the_books_agree_to_the_cent_after_kills_a_change_of_types_and_a_restore() {
         let orders = audit(shop, &services, &customers, &EVENTS);
         for answer in answers {
             let is_kept = |order: &Value| order["order"] == answer["order"] && order["status"] == answer["status"];
-            assert!(orders.iter().any(is_kept), "{answer}");
             let refusal = &answer["status"]["failed"];
+            assert_eq!(orders.iter().any(is_kept), refusal["seat_taken"].is_null(), "{answer}");
             assert!(is_paid(answer) || refusal == "card_declined" || refusal["seat_taken"].is_object(), "{answer}");
         }
         orders

@@ -12,6 +12,7 @@ mod queries;
 mod retiring;
 mod steps;
 mod timers;
+mod transactions;
 mod types;
 mod unique_values;
 #[cfg(feature = "node")]

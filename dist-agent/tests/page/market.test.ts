@@ -102,7 +102,7 @@ test("two customers see each other's seats and buy their own, although a node is
   await ann.reload();
   await sees(ann, "total", "€49.00");
   await sees(ann, "orders", "Paid");
-  assert.equal(await ann.locator("#orders li").count(), 3);
+  assert.equal(await ann.locator("#orders li").count(), 2);
 
   bob.on("dialog", (dialog) => void dialog.accept());
   await press(bob, "Delete account");

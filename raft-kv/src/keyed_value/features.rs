@@ -189,7 +189,26 @@ pub trait RequestRules<K: KeyedValue> {
 /// because a failure that counted as a success would commit the other steps.
 pub trait Transactions<K: KeyedValue> {
     /// Whether a step with this reply lets its transaction commit. An [`Outcome::refuse`] always fails.
+    ///
+    /// With [`KeyedValue::DECIDES`], each replica runs a step twice, first as a [trial](Context::is_trial). A step that
+    /// has succeeded in its trial must succeed again with the same value and the same log time.
     fn has_succeeded(&self, reply: &K::Reply) -> bool;
+
+    /// Whether deciding this command may add steps. If not, later steps can run before it, which saves hops.
+    fn may_add_steps(&self, command: &K::Command) -> bool {
+        K::DECIDES
+    }
+
+    /// Whether a decided command will certainly fail. The leader then decides no further steps.
+    fn will_fail(&self, decided: &K::Command) -> bool {
+        false
+    }
+
+    /// A step that [`Decided::WithSteps`](crate::Decided::WithSteps) has added has failed with `reply`. Returns the
+    /// reply for the caller's command.
+    fn passed_on(&self, key: &str, reply: K::Reply) -> K::Reply {
+        reply
+    }
 }
 
 /// The [`Transactions`] of a type whose reply is a `Result`: each `Err` fails its transaction.
@@ -225,7 +244,7 @@ pub(crate) fn find_conflict<K: KeyedValue>() -> Option<&'static str> {
              `RUNS_ON_LEADER` to `false`, or use `HISTORY` and `rows` instead",
         );
     }
-    if K::TRANSACTIONS.is_some() && !K::RUNS_ON_LEADER {
+    if K::TRANSACTIONS.is_some() && !K::RUNS_ON_LEADER && !K::DECIDES {
         return Some("has `TRANSACTIONS`, whose steps run on the leader: set `RUNS_ON_LEADER` to `true`");
     }
     // A command that removes an expired value would reject its own result. A rejected command must change nothing.

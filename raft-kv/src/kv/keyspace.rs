@@ -1,6 +1,7 @@
 //! A keyspace: commands and queries by key, lists, bulk removal and counts.
 
 mod atomic;
+mod driving;
 mod restoring;
 mod at_checkpoint;
 mod histories;
@@ -22,13 +23,14 @@ use futures_util::stream::{self, StreamExt};
 use rafted_value::error::NotHappened;
 use rafted_value::{CommandError, Wire, awaited, encode_to_vec};
 
-pub use self::atomic::{AtomicError, AtomicRequest, AtomicStep, MAX_STEPS, step};
+pub use self::atomic::{AtomicError, AtomicRequest};
 pub use self::idempotency_key::IdempotencyKey;
 pub use self::many::{PrefixCursor, Scan, ScanCursor};
 use self::sorted::Sorted;
 use crate::error::{KvError, check_client, check_key, interrupted, malformed};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
+pub use crate::keyed_value::{AtomicStep, MAX_STEPS, step};
 use crate::routing::Route;
 use crate::routing::admission::Permit;
 use crate::routing::dispatcher::MAX_SHARDS_AT_ONCE;
@@ -265,27 +267,37 @@ impl<K: KeyedValue> Keyspace<K> {
     }
 
     /// Runs a command on its key once. If `id` is given, the keyspace must still have this id.
-    async fn run(
+    fn run(
         &self,
         id: Option<u64>,
         CheckedRun { command, once }: &CheckedRun<K>,
         permit: Option<Box<Permit>>,
         limit: TimeLimit,
-    ) -> Result<VersionedReply<K::Reply>, KvError> {
-        let read = unpack!(ShardReply::Ran(ran) => Ok(ran), ShardReply::Refused(refused) => Err(refused));
-        let ShardCommand::Run(Run { key, command: inner, .. }) = command else {
-            unreachable!("`CheckedRun::new` creates this variant")
-        };
-        let target = Target { id, ..self.target(key) };
-        let party =
-            (permit.is_none() && !K::REQUESTS.finishes_work(inner)).then(|| K::account(key).unwrap_or_default());
-        let done = self.dispatcher.command::<Shard<K>, _>(target, party, command, limit, read).await;
-        if let Some(permit) = permit {
-            permit.finish_with(&done);
-        }
-        match done {
-            Err(KvError::NotHappened(refusal)) if !K::IS_BUILT_IN => Err(in_users_versions(refusal).into()),
-            done => done?.map_err(|refused| refusal_error(refused, once.clone())),
+    ) -> impl Future<Output = Result<VersionedReply<K::Reply>, KvError>> {
+        let ShardCommand::Run(run) = command else { unreachable!("`CheckedRun::new` creates this variant") };
+        // An `async fn` would keep its arguments twice.
+        async move {
+            let read = unpack! {
+                ShardReply::Ran(ran) => Ok(ran),
+                ShardReply::Refused(refused) => Err(Ok(refused)),
+                ShardReply::Hopped(hopped) => Err(Err(hopped)),
+            };
+            let Run { key, command: inner, .. } = run;
+            let target = Target { id, ..self.target(key) };
+            let party =
+                (permit.is_none() && !K::REQUESTS.finishes_work(inner)).then(|| K::account(key).unwrap_or_default());
+            let done = self.dispatcher.command::<Shard<K>, _>(target, party, command, limit, read).await;
+            if let Some(permit) = permit {
+                permit.finish_with(&done);
+            }
+            let hopped = match done {
+                Err(KvError::NotHappened(refusal)) if !K::IS_BUILT_IN => return Err(in_users_versions(refusal).into()),
+                Err(error) => return Err(error),
+                Ok(Ok(ran)) => return Ok(ran),
+                Ok(Err(Ok(refused))) => return Err(refusal_error(refused, once.clone())),
+                Ok(Err(Err(hopped))) => hopped,
+            };
+            Box::pin(self.continue_command((run, once), *hopped, limit)).await
         }
     }
 

@@ -136,6 +136,13 @@ pub(crate) fn describe_stuck(group: &str, overdue: &[Overdue]) -> Option<String>
     ))
 }
 
+pub(crate) fn describe_contention(group: &str, (key, percent): (String, u64)) -> String {
+    format!(
+        "in {group}, transactions have locked the key {key:?} for {percent} % of the time, so its other commands wait. \
+         Make it the last step of its transactions, which is never locked, or change it outside of them"
+    )
+}
+
 fn mismatch() -> KvError {
     malformed("the shard's reply does not match the command of the transaction")
 }

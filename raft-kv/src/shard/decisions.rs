@@ -23,6 +23,7 @@
 //! next tick takes the keys of other groups. So one group's backlog of timeouts does not delay the others.
 
 mod hops;
+mod contention;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -33,7 +34,7 @@ use std::time::Duration;
 use checked_locks::Mutex;
 use rafted_value::{Candidate, Decider, Decision, Late, MAX_DECIDED_BYTES, Round, Table, encode_to_vec};
 
-use self::hops::Contention;
+use self::contention::Contention;
 use super::Shard;
 use super::backup_messages::{Entry, Import};
 use super::keys::Record;
@@ -43,8 +44,9 @@ use super::plan::calls::{Call, LateResult, TIMEOUT_ID};
 use super::plan::{Inputs, Plan, Planned};
 use super::results::{self, Results};
 use super::timeouts::due_keys;
+use super::transaction_messages::Attempt;
 use super::version::SCHEMA_MASK;
-use crate::keyed_value::{Decided, Deciding, KeyResult, KeyedValue, Spent};
+use crate::keyed_value::{Decided, Deciding, KeyResult, KeyedValue, MAX_STEPS, Spent};
 use crate::rows::batch::RowBatch;
 
 /// One command holds the timeouts of several keys. No more timeouts are added once the keys and values that they write
@@ -94,6 +96,12 @@ struct Turn<'a, K: KeyedValue> {
     id: u128,
     max_bytes: usize,
     remembered_for: Option<Duration>,
+    /// See [`Candidate::rejected_in`].
+    rejected_in: Option<u64>,
+    /// For a step of a transaction, the number of steps so far.
+    steps: Option<usize>,
+    /// Whether the command's next run has the same inputs, and can thus use the result of a slow call.
+    keeps_late: bool,
     table: &'a Table,
     spent: &'a Spent,
     contention: &'a Contention,
@@ -106,9 +114,9 @@ impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
             round.hand_over();
         }
         let overtime = self.0.lock().overtime(round.number(), round.monotonic());
-        let contention = Contention::read(round, &commands);
+        let contention = Contention::read(round, &commands, &self.0);
         let (mut loaded_bytes, mut result_bytes, spent) = (0, 0, Spent::new(overtime));
-        for (Candidate { place, id, command, .. }, found) in commands.into_iter().zip(applied) {
+        for (Candidate { place, id, command, rejected_in, .. }, found) in commands.into_iter().zip(applied) {
             let turn = Turn {
                 plan: &self.0,
                 round,
@@ -116,6 +124,9 @@ impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
                 id,
                 max_bytes: MAX_DECIDED_BYTES,
                 remembered_for: None,
+                rejected_in,
+                steps: None,
+                keeps_late: true,
                 table: &table,
                 spent: &spent,
                 contention: &contention,
@@ -129,18 +140,20 @@ impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
                 {
                     Ok(Decision::Later)
                 }
-                ShardCommand::Run(run) if contention.is_locked(&run.key) => Ok(contention.wait(&run)),
+                ShardCommand::Run(run) if contention.is_locked(&run.key) || contention.blocks(id, &run.key) => {
+                    Ok(contention.wait(&run))
+                }
                 ShardCommand::Run(_) if is_parked && loaded_bytes > MAX_LOADED_BYTES => Ok(Decision::Later),
                 ShardCommand::Run(run) => {
                     let applied = found.load(&table, &run.key);
                     loaded_bytes += applied.as_ref().filter(|_| is_parked).map_or(0, |record| record.size);
                     let remembered_for = run.once.as_ref().map(|once| once.remembered_for());
-                    Turn { remembered_for, ..turn }.decide_command(run, applied)
+                    Turn { remembered_for, ..turn }.decide_command(run, applied, None)
                 }
                 ShardCommand::Tick { limit } => turn.decide_timeouts(limit),
                 ShardCommand::Import(page) => turn.decide_import(&page),
-                ShardCommand::Hop(hop) if K::RUNS_ON_LEADER => turn.decide_hop(*hop),
-                ShardCommand::Settle(settle) if K::RUNS_ON_LEADER => Ok(turn.decide_settle(*settle)),
+                ShardCommand::Hop(hop) => turn.decide_hop(*hop),
+                ShardCommand::Settle(settle) => Ok(turn.decide_settle(*settle)),
                 ShardCommand::Pause { .. } => {
                     self.0.lock().holds_back_until = Duration::ZERO;
                     Ok(Decision::Unchanged)
@@ -189,12 +202,8 @@ fn begin_round<K: KeyedValue>(
     plan.forget_ended(round.ended());
     plan.calls.forget_late(round.monotonic(), |id| commands.iter().any(|candidate| candidate.id == id));
     for candidate in commands {
-        match (candidate.rejected_in, &candidate.command) {
-            (Some(round), ShardCommand::Run(run)) => plan.forget_rejected(&run.key, round),
-            (Some(round), ShardCommand::Hop(hop)) => {
-                hop.steps.iter().for_each(|it| plan.forget_rejected(&it.key, round))
-            }
-            _ => {}
+        if let (Some(round), ShardCommand::Run(run)) = (candidate.rejected_in, &candidate.command) {
+            plan.forget_rejected(&run.key, round);
         }
     }
     if K::RUNS_ON_LEADER {
@@ -220,13 +229,23 @@ fn begin_round<K: KeyedValue>(
 }
 
 impl<K: KeyedValue> Turn<'_, K> {
-    fn decide_command(&self, run: Run<K::Command>, applied: Option<Arc<Record<K>>>) -> InTime<Decision<Command<K>>> {
+    /// `attempt` is set if an earlier run of the command has begun a transaction, and has lost its locks.
+    fn decide_command(
+        &self,
+        run: Run<K::Command>,
+        applied: Option<Arc<Record<K>>>,
+        attempt: Option<Attempt>,
+    ) -> InTime<Decision<Command<K>>> {
         let Run { key, precondition, once, command } = run;
         let decide = if K::RUNS_ON_LEADER { results::of_command::<K> } else { K::decide };
         Ok(match self.decide_key(&key, applied, |deciding| decide(deciding, &key, command))? {
             Planned::Result(result) => self.results(vec![*result], false),
             Planned::TooEarly => Decision::TooEarly,
             Planned::Command(command) => Decision::Decided(ShardCommand::Run(Run { key, precondition, once, command })),
+            Planned::WithSteps(command, steps, before) => {
+                return self.begin_transaction(Run { key, precondition, once, command }, (steps, *before), attempt);
+            }
+            Planned::Unchanged if attempt.is_some() => Decision::Elsewhere(hops::UNDECIDED.to_owned()),
             Planned::Unchanged => Decision::Unchanged,
             Planned::Later => Decision::Later,
             Planned::Busy => Decision::Busy,
@@ -265,7 +284,7 @@ impl<K: KeyedValue> Turn<'_, K> {
             due = self.decide_due(limit, &resting)?;
         }
         let DueTimeouts { keys, results, more, blocking_group, has_locked } = due;
-        if has_locked && results.is_empty() && !more {
+        if has_locked && results.is_empty() && keys.is_empty() && !more {
             // Wait like a command. Otherwise the ticks could miss each short gap between a busy key's locks.
             return Ok(Decision::Later);
         }
@@ -302,7 +321,7 @@ impl<K: KeyedValue> Turn<'_, K> {
                 (more, is_blocked) = (true, bytes < MAX_TIMEOUT_BYTES);
                 break;
             }
-            if K::RUNS_ON_LEADER && (self.contention.is_locked(&key) || self.plan.lock().is_unknown(&key)) {
+            if self.contention.is_locked(&key) || self.plan.lock().is_locking(&key) {
                 has_locked |= !self.contention.is_locked(&key) || self.contention.has_fresh_lock(&key, now);
                 stuck += 1;
                 continue;
@@ -327,6 +346,10 @@ impl<K: KeyedValue> Turn<'_, K> {
                 Planned::Unchanged => keys.push(DueKey { key, command: None }),
                 // Skip the key. Its timeout is still due at the next tick.
                 Planned::Later | Planned::Busy | Planned::TooEarly => {}
+                Planned::WithSteps(.., before) => {
+                    self.plan.lock().restore(vec![*before]);
+                    tracing::error!(key, "a timeout cannot add steps: correct `decide_timeout`");
+                }
                 Planned::Elsewhere(reason) => tracing::warn!(key, reason, "this node cannot decide a timeout"),
             }
         }
@@ -343,7 +366,7 @@ impl<K: KeyedValue> Turn<'_, K> {
         key: &str,
         applied: Option<Arc<Record<K>>>,
         decide: impl FnOnce(&Deciding<'_, K>) -> Decided<K>,
-    ) -> InTime<Planned<K::Command>> {
+    ) -> InTime<Planned<K>> {
         let call = Call { key, id: self.id, round: self.round.number(), began: self.round.monotonic() };
         let stored = applied.clone();
         let Some((inputs, late)) = self.plan.lock().begin(self.round, call, applied, self.table) else {
@@ -353,6 +376,10 @@ impl<K: KeyedValue> Turn<'_, K> {
             .map_or_else(|| self.run(&inputs, stored.as_ref().map(|record| &record.value), call.began, decide), Ok)
         {
             Ok(decided) => Ok(self.plan.lock().record(call, inputs, decided)),
+            Err(Late(_)) if !self.keeps_late => {
+                self.plan.lock().calls.discard(call);
+                Err(Late(()))
+            }
             Err(Late(decided)) => {
                 let version = self.round.context().written_version();
                 let late = LateResult { at: self.round.monotonic(), decided, rows: inputs.rows(), version };
@@ -387,6 +414,8 @@ impl<K: KeyedValue> Turn<'_, K> {
             has_history,
             applied,
             spent: Some(self.spent),
+            is_step: self.steps.is_some(),
+            steps_left: MAX_STEPS.saturating_sub(self.steps.unwrap_or(1)),
             version: inputs.version(),
         };
         // The `KeyedValue` implementation should catch panics in user code, and return them as results. A panic that

@@ -1,7 +1,7 @@
 //! The rows of transactions. They stay in memory, and snapshots and moves copy them like other rows.
 //!
 //! ```text
-//!   locks:    21 | hash | key                     -->  length of the head u32 | `Lock` | `Postponed`
+//!   locks:    21 | hash | key                     -->  length of the head u32 | `Lock` | a list of `Postponed`
 //!   verdicts: 22 | hash of the anchor | attempt   -->  `Verdict`
 //! ```
 
@@ -29,12 +29,15 @@ rafted_value::messages! {
         pub(super) since: u64,
     }
 
-    /// The change that the unlock stores if the transaction commits.
+    /// A step that the unlock stores if the transaction commits.
     pub(super) struct Postponed {
-        /// The version of the log entry with the result.
-        pub(super) version: u32,
-        pub(super) result: KeyResult,
-        /// The encoded `ShardCommand::Run`, for the hook.
+        /// The version, the log time in ms, the term and the index of the step's hop.
+        pub(super) entry: (u32, u64, u64, u64),
+        /// For a decided command, the seed of its new rows. It lies between the key's old version and its new one.
+        pub(super) seed: u64,
+        /// Without a result, the command is a decided one, and the unlock runs it.
+        pub(super) result: Option<KeyResult>,
+        /// The encoded `ShardCommand::Run`.
         pub(super) command: Vec<u8>,
     }
 
@@ -72,9 +75,9 @@ impl Lock {
         Space::Locks.key(KeyHash::of(key), key.as_bytes())
     }
 
-    pub(super) fn to_bytes(&self, postponed: &Postponed) -> Vec<u8> {
+    pub(super) fn to_bytes(&self, postponed: Vec<Postponed>) -> Vec<u8> {
         let head = encoded(self);
-        [&(head.len() as u32).to_le_bytes()[..], &head, &encoded(postponed)].concat()
+        [&(head.len() as u32).to_le_bytes()[..], &head, &encoded(&postponed)].concat()
     }
 
     pub(super) fn is_overdue(&self, now: LogTime) -> bool {
@@ -106,8 +109,13 @@ impl<'a> Locks<'a> {
         Some(decoded(split(&self.bytes(key)?).0))
     }
 
-    pub(super) fn postponed(self, key: &str) -> Option<Postponed> {
-        Some(decoded(split(&self.bytes(key)?).1))
+    pub(super) fn postponed(self, key: &str) -> Vec<Postponed> {
+        self.bytes(key).map(|lock| decoded(split(&lock).1)).unwrap_or_default()
+    }
+
+    /// Returns when the oldest lock of this range was taken, in ms.
+    pub(super) fn oldest(self, range: HashRange) -> Option<u64> {
+        self.rows(Space::Locks, range).iter().map(|(_, lock)| decoded::<Lock>(split(lock).0).since).min()
     }
 
     pub(super) fn verdict(self, attempt: &Attempt) -> Option<Verdict> {

@@ -14,7 +14,7 @@ use self::planned_rows::PlannedRows;
 use super::keys::Record;
 use super::parking::Found;
 use crate::history::rules::HistoryRules;
-use crate::keyed_value::{Basis, Decided, KeyResult, KeyedValue, Next};
+use crate::keyed_value::{AtomicStep, Basis, Decided, KeyResult, KeyedValue, Next};
 use crate::rows::Identity;
 
 /// The capacity to which the plan shrinks when it is idle. Each round scans the whole plan, so a plan that stayed large
@@ -39,11 +39,25 @@ pub(super) struct Plan<K: KeyedValue> {
     pub(super) has_late_hand_over: bool,
     /// The monotonic time until which new transactions across shards wait, so that a checkpoint finds no lock.
     pub(super) holds_back_until: Duration,
+    /// The hops that a later step has kept from finishing, by their ids.
+    pub(super) hindered: HashMap<u128, Hindered>,
     /// A copy of the rules for histories, with the term and the last ended round at the time of the copy.
     rules: HistoryRules,
     rules_read_after: Option<(u64, u64)>,
     /// The current round, and the time at which it has first continued without a slow call.
     continued: (u64, Option<Duration>),
+}
+
+/// The earlier runs of a hop that is still waiting.
+#[derive(Default)]
+pub(super) struct Hindered {
+    pub(super) runs: u32,
+    /// The locked key at which the last run has ended.
+    pub(super) key: Option<String>,
+    /// The number of steps before a slow one.
+    pub(super) quick_steps: Option<usize>,
+    /// The monotonic time of the last run.
+    pub(super) at: Duration,
 }
 
 /// The plan for one key before a decision that may be taken back.
@@ -67,6 +81,8 @@ enum Expected<K> {
     /// applied value.
     Applied,
     Unknown,
+    /// A pending command takes or ends a lock.
+    Locking,
 }
 
 #[derive(Clone)]
@@ -94,6 +110,7 @@ pub(super) struct Inputs<K> {
     prediction: Prediction<K>,
     is_known: bool,
     is_settled: bool,
+    is_locking: bool,
     pub(super) is_overdue: bool,
     pub(super) has_history: bool,
     /// A number that is higher than in all earlier calls.
@@ -101,8 +118,10 @@ pub(super) struct Inputs<K> {
 }
 
 /// The decision for a key, without the predicted value, which stays in the plan.
-pub(super) enum Planned<C> {
-    Command(C),
+pub(super) enum Planned<K: KeyedValue> {
+    Command(K::Command),
+    /// A command, the steps that it adds, and the plan without it.
+    WithSteps(K::Command, Vec<AtomicStep<K::Command>>, Box<Saved<K>>),
     Result(Box<KeyResult>),
     TooEarly,
     Unchanged,
@@ -118,6 +137,15 @@ impl<K> BaseValue<K> {
             Self::Applied(record) => Some(&record.value),
             Self::Predicted(value) => Some(value),
         }
+    }
+}
+
+impl<K: KeyedValue> Prediction<K> {
+    /// Begins a chain in this round.
+    fn applied(round: u64, applied: Option<Arc<Record<K>>>, table: &Table) -> Self {
+        let rows = PlannedRows::applied(applied.as_ref().and_then(|record| record.value.rows()), table);
+        let version = applied.as_ref().map(|record| record.version);
+        Self { since: round, value: applied.map_or(BaseValue::Nothing, BaseValue::Applied), version, rows }
     }
 }
 
@@ -155,6 +183,7 @@ impl<K: KeyedValue> Plan<K> {
             resting_groups: BTreeSet::new(),
             has_late_hand_over: false,
             holds_back_until: Duration::ZERO,
+            hindered: HashMap::new(),
             rules,
             rules_read_after: None,
             continued: (0, None),
@@ -187,21 +216,27 @@ impl<K: KeyedValue> Plan<K> {
     }
 
     /// Makes a key's commands wait until this round has ended.
-    pub(super) fn set_unknown(&mut self, key: &str, round: u64, id: u128) {
-        self.keys.insert(key.into(), PlannedKey { last: round, id, expected: Expected::Unknown });
+    pub(super) fn set_locking(&mut self, key: &str, round: u64, id: u128) {
+        self.keys.insert(key.into(), PlannedKey { last: round, id, expected: Expected::Locking });
     }
 
-    pub(super) fn is_unknown(&self, key: &str) -> bool {
-        self.keys.get(key).is_some_and(|planned| matches!(planned.expected, Expected::Unknown))
+    pub(super) fn is_locking(&self, key: &str) -> bool {
+        self.keys.get(key).is_some_and(|planned| matches!(planned.expected, Expected::Locking))
+    }
+
+    /// Predicts that the postponed steps of a locked key give it the value `next`.
+    pub(super) fn assume(&mut self, call: Call<'_>, applied: Option<Arc<Record<K>>>, table: &Table, next: Next<K>) {
+        let expected = self.predict(call.key, Prediction::applied(call.round, applied, table), next);
+        self.keys.insert(call.key.into(), PlannedKey { last: call.round, id: TIMEOUT_ID, expected });
     }
 
     pub(super) fn save(&self, key: &str) -> Saved<K> {
         Saved(key.into(), self.keys.get(key).cloned())
     }
 
-    /// Takes back the decisions on these keys since they were saved.
-    pub(super) fn restore(&mut self, saved: impl IntoIterator<Item = Saved<K>>) {
-        for Saved(key, planned) in saved {
+    /// Takes back the decisions on these keys since they were saved. `saved` has the earliest first.
+    pub(super) fn restore(&mut self, saved: Vec<Saved<K>>) {
+        for Saved(key, planned) in saved.into_iter().rev() {
             match planned {
                 Some(planned) => self.keys.insert(key, planned),
                 None => self.keys.remove(&key),
@@ -280,13 +315,8 @@ impl<K: KeyedValue> Plan<K> {
         };
         let prediction = match expected {
             Expected::Predicted(prediction) => prediction.clone(),
-            Expected::Applied => {
-                let rows = PlannedRows::applied(applied.as_ref().and_then(|record| record.value.rows()), table);
-                let version = applied.as_ref().map(|record| record.version);
-                let value = applied.map_or(BaseValue::Nothing, BaseValue::Applied);
-                Prediction { since: call.round, value, version, rows }
-            }
-            Expected::Unknown => Prediction { since: call.round, value: BaseValue::Nothing, version: None, rows: None },
+            Expected::Applied => Prediction::applied(call.round, applied, table),
+            Expected::Unknown | Expected::Locking => Prediction::applied(call.round, None, table),
         };
         // The writes of a late result fit only the rows that its call has read.
         let rows = prediction.rows.as_deref().and_then(PlannedRows::identity);
@@ -295,23 +325,28 @@ impl<K: KeyedValue> Plan<K> {
         if decided.is_none() {
             self.calls.start(call);
         }
-        let is_known = !matches!(expected, Expected::Unknown);
+        let is_locking = matches!(expected, Expected::Locking);
+        let is_known = !is_locking && !matches!(expected, Expected::Unknown);
         let is_settled = planned.is_none() && round.is_current() && self.last_for_all <= round.ended();
         let has_history = self.rules.earliest(|| K::group(call.key), LogTime::default()).is_some();
         let index = self.next_version();
-        Some((Inputs { prediction, is_known, is_settled, is_overdue, has_history, index }, decided))
+        Some((Inputs { prediction, is_known, is_settled, is_locking, is_overdue, has_history, index }, decided))
     }
 
     /// Records a decision, and frees its key.
-    pub(super) fn record(&mut self, call: Call<'_>, inputs: Inputs<K>, decided: Decided<K>) -> Planned<K::Command> {
+    pub(super) fn record(&mut self, call: Call<'_>, inputs: Inputs<K>, decided: Decided<K>) -> Planned<K> {
         let (key, mut prediction) = (self.calls.finish(call.key), inputs.prediction);
         let (planned, expected) = match decided {
             Decided::Later => return Planned::Later,
             Decided::Elsewhere(reason) => return Planned::Elsewhere(reason),
+            _ if inputs.is_locking => return Planned::Later,
             Decided::Neutral if inputs.is_known => (Planned::Unchanged, Expected::Predicted(prediction)),
             Decided::Neutral | Decided::Unchanged => (Planned::Unchanged, Expected::Unknown),
             Decided::TooEarly => return Planned::TooEarly,
             Decided::Command { command, next } => (Planned::Command(command), self.predict(&key, prediction, next)),
+            Decided::WithSteps { command, next, steps } => {
+                (Planned::WithSteps(command, steps, Box::new(self.save(&key))), self.predict(&key, prediction, next))
+            }
             Decided::Result(mut result, next) => {
                 result.version = self.next_version();
                 if !matches!(next, Next::Keep) {

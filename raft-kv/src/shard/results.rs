@@ -32,10 +32,13 @@ rafted_value::messages! {
     }
 
     pub(super) struct StepResult {
-        /// The position in the hop.
-        pub(super) at: u32,
-        pub(super) result: KeyResult,
-        /// The encoded command for the key's lock; empty if the hop commits.
+        pub(super) place: u32,
+        /// Whether another step has added this one.
+        pub(super) is_added: bool,
+        pub(super) key: String,
+        /// `None` for a type that decides.
+        pub(super) result: Option<KeyResult>,
+        /// The encoded `ShardCommand::Run`. Beside a result, only a lock needs it, so it is empty if the hop commits.
         pub(super) command: Vec<u8>,
     }
 }
@@ -173,7 +176,7 @@ pub(super) fn read_value<K: KeyedValue>(schema: u32, bytes: &[u8]) -> Result<K, 
     }
 }
 
-fn write_reply<K: KeyedValue>(schema: u32, reply: &K::Reply) -> Result<Vec<u8>, String> {
+pub(super) fn write_reply<K: KeyedValue>(schema: u32, reply: &K::Reply) -> Result<Vec<u8>, String> {
     check_sizes(reply).map_err(text)?;
     let bytes = match declared::<K, K::Reply>(schema) {
         Some(part) => part.write_lossy(schema, reply).map_err(text)?,

@@ -1,6 +1,7 @@
 //! The message that carries a user's command to its key.
 
 use crate::envelope::Uncut;
+pub use crate::keyed_value::Precondition;
 
 rafted_value::messages! {
     /// A user's command on one key.
@@ -16,20 +17,6 @@ rafted_value::messages! {
         pub command: C,
     }
 
-    /// A precondition for a command on a key.
-    #[derive(Copy, Eq, Default)]
-    pub enum Precondition {
-        /// There is no precondition.
-        #[default]
-        None,
-        /// The key has a value.
-        Present,
-        /// The key has no value.
-        Absent,
-        /// The key has a value with this version.
-        VersionIs(u64),
-    }
-
     /// The id that a client has given to a request. With an id, the request runs only once, even if it is sent many
     /// times.
     #[derive(Eq)]
@@ -41,17 +28,5 @@ rafted_value::messages! {
         pub serial: u64,
         /// A hash of the request, used to detect that the client has reused `serial` for a different request.
         pub fingerprint: u64,
-    }
-}
-
-impl Precondition {
-    /// Whether the precondition holds for a key with this version.
-    pub fn holds(self, version: Option<u64>) -> bool {
-        match self {
-            Self::None => true,
-            Self::Present => version.is_some(),
-            Self::Absent => version.is_none(),
-            Self::VersionIs(expected) => version == Some(expected),
-        }
     }
 }

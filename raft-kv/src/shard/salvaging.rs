@@ -6,7 +6,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use rafted_value::salvage::{ReplayObserver, take_incomplete_reads};
-use rafted_value::{Context, LogTime, Table};
+use rafted_value::{Context, LogTime, Table, decode};
 
 use super::Shard;
 use super::backup_messages::{Entry, Import};
@@ -15,6 +15,7 @@ use super::message::{Precondition, RequestCursor, ShardCommand};
 use super::moves::Tenure;
 use super::parking::{is_index, names};
 use super::requests::save_requests;
+use super::results::HopResult;
 use super::transaction_messages::{Settle, Unlock};
 use super::transactions::Transacting;
 use crate::hash::{HashRange, KeyHash};
@@ -66,7 +67,11 @@ impl<K: KeyedValue> ReplayObserver<Shard<K>> for Doubts {
                     }
                     vec![run.key]
                 }
-                ShardCommand::Hop(hop) => hop.steps.into_iter().map(|step| step.key).collect(),
+                ShardCommand::Hop(hop) => {
+                    let ran =
+                        if let Ok(HopResult::Ran { steps, .. }) = decode(&hop.result) { steps } else { Vec::new() };
+                    hop.steps.into_iter().map(|step| step.key).chain(ran.into_iter().map(|step| step.key)).collect()
+                }
                 ShardCommand::Settle(settle) => {
                     let Settle::Unlock(unlock) = *settle else { continue };
                     unlock.keys

@@ -5,7 +5,7 @@ use rafted_value::{UpgradeError, decode, encode};
 
 use super::message::{Chunk, DueKey, Run, ShardCommand};
 use super::moves::Cursor;
-use super::transaction_messages::{Hop, HopStep};
+use super::transaction_messages::{HopStep, KeptOutcome, Receipt, Settle, Unlock};
 use super::version::{declared, format_of, join, reads_schema, schema_of, unknown};
 use crate::forms::{FORMAT, OLDEST_FORMAT, SHARD, TRANSACTIONS};
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
@@ -13,7 +13,7 @@ use crate::rows::batch::RowBatch;
 use crate::rows::layout::Space;
 
 /// Implements `Value::upgrade_command`.
-pub(super) fn upgrade<K: KeyedValue>(version: u32, bytes: &[u8]) -> Result<ShardCommand<K::Command>, UpgradeError> {
+pub(crate) fn upgrade<K: KeyedValue>(version: u32, bytes: &[u8]) -> Result<ShardCommand<K::Command>, UpgradeError> {
     let command = match schema_of(version) {
         Some(schema) if schema == K::VERSION => decode(bytes)?,
         Some(schema) => match declared::<K, ShardCommand<K::Command>>(schema) {
@@ -47,6 +47,13 @@ pub(super) fn downgrade<K: KeyedValue>(version: u32, command: &ShardCommand<K::C
     };
     let oldest = if is_transaction { SHARD.at(TRANSACTIONS.forms()) } else { OLDEST_FORMAT };
     let schema = schema_of(version).filter(|_| format_of(version) >= oldest)?;
+    // The reply comes from another shard, and the replicas decode it.
+    if let ShardCommand::Settle(settle) = command
+        && let Settle::Unlock(Unlock { receipt: Some(Receipt { outcome, .. }), .. }) = &**settle
+        && matches!(outcome, KeptOutcome::FailedCommand { reply, .. } if reply.schema > schema)
+    {
+        return None;
+    }
     if schema == K::VERSION {
         return encode(command).ok().map(|bytes| bytes.to_vec());
     }
@@ -98,21 +105,16 @@ impl<K: KeyedValue> OlderForms<K> for ReadCommand<'_> {
                 let upgrade = |DueKey { key, command }| DueKey { key, command: command.map(O::upgrade_command) };
                 ShardCommand::Timeouts { keys: keys.into_iter().map(upgrade).collect(), more }
             }
-            ShardCommand::Hop(hop) => {
-                let Hop { attempt, once, held, kept, steps } = *hop;
-                let upgrade = |HopStep { place, key, precondition, command }| HopStep {
+            ShardCommand::Hop(mut hop) => {
+                let upgrade = |HopStep { place, path, key, precondition, command }| HopStep {
                     place,
+                    path,
                     key,
                     precondition,
                     command: O::upgrade_command(command),
                 };
-                ShardCommand::Hop(Box::new(Hop {
-                    attempt,
-                    once,
-                    held,
-                    kept,
-                    steps: steps.into_iter().map(upgrade).collect(),
-                }))
+                let steps = std::mem::take(&mut hop.steps).into_iter().map(upgrade).collect();
+                ShardCommand::Hop(Box::new(hop.with_steps(steps)))
             }
             other => copy_for(&other).ok_or_else(|| unknown::<K>(self.version))?,
         })
@@ -143,13 +145,8 @@ impl<K: KeyedValue> OlderForms<K> for WriteCommand<'_, K::Command> {
                 ShardCommand::Timeouts { keys: keys.iter().map(downgrade).collect::<Option<_>>()?, more: *more }
             }
             ShardCommand::Hop(hop) => {
-                let downgrade = |&HopStep { place, ref key, precondition, ref command }: &HopStep<K::Command>| {
-                    Some(HopStep { place, key: key.clone(), precondition, command: O::downgrade_command(command)? })
-                };
-                let (attempt, once, held, kept) =
-                    (hop.attempt.clone(), hop.once.clone(), hop.held.clone(), hop.kept.clone());
-                let steps = hop.steps.iter().map(downgrade).collect::<Option<_>>()?;
-                ShardCommand::Hop(Box::new(Hop { attempt, once, held, kept, steps }))
+                let steps = hop.steps.iter().map(|step| Some(step.with_command(O::downgrade_command(&step.command)?)));
+                ShardCommand::Hop(Box::new(hop.with_steps(steps.collect::<Option<_>>()?)))
             }
             other => copy_for(other)?,
         };

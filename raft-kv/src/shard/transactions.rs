@@ -15,92 +15,107 @@
 //!   reply to the caller; forget -----------------------> delete the verdict
 //! ```
 //!
-//! A lock holds the result of its step (`locks.rs`). Each replica *tries* that result before it locks, and no other
+//! A lock holds the steps of its key (`locks.rs`). Each replica *tries* a step before it locks (`steps.rs`), and no other
 //! command changes a locked key, so an unlock is never refused. The *verdict* says that the attempt has committed.
+//!
+//! If a type decides its commands, a step may add steps, also for keys that are locked already. A plain command that
+//! adds steps becomes the first hop of a transaction. The first lock fixes the anchor. If the last step ends in another
+//! shard, a hop without steps commits at the anchor.
 //!
 //! A timeout alone never ends a lock. If a lock outlasts its lease, its leader asks the anchor. Without a verdict, the
 //! anchor stores one that aborts the attempt, and keeps it until the attempt's deadline forbids the commit anyway. So
 //! leases and deadlines each need the log time of only one shard (`routing/transactions.rs`).
 //!
-//! Nothing here reads `KeyedValue::TRANSACTIONS`, because the replicas may run different releases of a user's program.
+//! For the results of a leader, nothing here reads `KeyedValue::TRANSACTIONS`, because the replicas may run different
+//! releases of a user's program.
 
+use std::collections::HashMap;
+use std::num::NonZeroU8;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::Arc;
 
 use rafted_value::{Context, decode};
 
-use super::Shard;
 use super::erasing::is_being_erased;
-use super::keys::Record;
 use super::locks::{Lock, Locks, Postponed, Verdict, encoded};
-use super::message::{Once, Refused, Reply, ShardCommand, ShardReply};
+use super::message::{Reply, ShardCommand, ShardReply};
 use super::moves::{Moved, Tracker};
-use super::requests::{self, Admitted, KeptReply, KeyRequests, MAX_KEPT_REPLY_BYTES, RequestCells as _, RequestId};
-use super::results::{HopResult, StepResult, or_stop, read_outcome, read_reply};
-use super::schema_upgrade::upgrade;
-use super::transaction_messages::{Failure, Hop, HopEnd, HopStep, Hopped, KeptStep, Receipt, Settle, Settled, Unlock};
-use super::version::{join, reads_schema, schema_in};
+use super::results::{HopResult, StepResult, or_stop, read_outcome, read_reply, write_reply};
+use super::run_once::{keep, list_receipt};
+use super::schema_upgrade::downgrade;
+pub(super) use super::steps::Transacting;
+use super::steps::Trial;
+use super::transaction_messages::{
+    Failure, Hop, HopEnd, HopStep, Hopped, KeptOutcome, KeptStep, Receipt, Settle, Settled, Unlock,
+};
+use super::version::{join, schema_in};
 use crate::forms::FORMAT;
 use crate::hash::KeyHash;
-use crate::keyed_value::{KeyOutcome, KeyResult, KeyedValue, Next, NextBytes, Outcome};
+use crate::keyed_value::{KeyedValue, Outcome};
 
-/// The kind of refusal with which a root remembers that its transaction has failed.
-const FAILED: u8 = u8::MAX;
-
-/// The hook gets this message before each change of a key that a step has made.
-pub(crate) struct StepRan<K: KeyedValue> {
-    pub(crate) command: K::Command,
-    pub(crate) reply: K::Reply,
+/// A step that has succeeded in its trial.
+struct Tried<R> {
+    key: String,
+    step: Postponed,
+    /// The place and the reply, if the step is one of the caller's.
+    reply: Option<(u32, R)>,
 }
 
-rafted_value::messages! {
-    /// The content of [`Receipt::bytes`].
-    struct Kept {
-        replies: Vec<KeptStep>,
-        failure: Option<Failure>,
-    }
+/// A step that has failed in its trial.
+struct Failed<R> {
+    failure: Failure,
+    /// The reply for the caller, unless a precondition has failed.
+    reply: Option<R>,
+    /// Whether the root remembers the failure, and its `Recorder::refusal`.
+    is_final: bool,
+    kind: Option<NonZeroU8>,
 }
 
-/// A result that this replica has decoded, and found fit to store.
-struct Tried<K> {
-    outcome: Outcome<K, Vec<u8>>,
-    /// The size of the next value in the log.
-    logged_bytes: Option<usize>,
-}
-
-/// One command of a transaction on its way into a shard.
-pub(super) struct Transacting<'a, K: KeyedValue> {
-    pub(super) shard: &'a mut Shard<K>,
-    pub(super) context: &'a Context<'a>,
-}
+type Trials<R> = Result<Vec<Tried<R>>, Failed<R>>;
 
 impl<K: KeyedValue> Transacting<'_, K> {
-    pub(super) fn hop(&mut self, hop: Hop<K::Command>) -> Reply<K> {
+    pub(super) fn hop(&mut self, mut hop: Hop<K::Command>) -> Reply<K> {
         let (context, ended) = (self.context, |end| Ok(hopped(Vec::new(), end)));
-        let Some(first) = hop.steps.first() else { return ended(HopEnd::Unsupported) };
-        self.shard.moves.serves(KeyHash::of(&first.key))?;
-        if let Some(once) = hop.once.as_ref().filter(|_| hop.held.is_empty())
-            && let Err(verdict) = self.admit(&first.key, once)
-        {
-            return Ok(repeat::<K>(&hop, verdict));
-        }
-        let Some(result) = context.result() else { return ended(HopEnd::Unsupported) };
-        let (results, has_failed) = match or_stop(context, decode(result).map_err(|error| error.to_string())) {
-            HopResult::Wait => return Err(Moved::WAIT),
-            HopResult::Yield => return ended(HopEnd::Yielded),
-            HopResult::Ran { steps, has_failed } => (steps, has_failed),
+        let decided = std::mem::take(&mut hop.result);
+        let result = context.result().or((!decided.is_empty()).then_some(&decided));
+        let read = |result| or_stop(context, decode(result).map_err(|error| error.to_string()));
+        let (mut results, has_failed) = match result.map(read) {
+            None => return self.shard.moves.serves(hop.target()).and_then(|_| ended(HopEnd::Unsupported)),
+            Some(HopResult::Wait) => return self.shard.moves.serves(hop.target()).and(Err(Moved::WAIT)),
+            Some(HopResult::Yield) => return ended(HopEnd::Yielded),
+            Some(HopResult::Ran { steps, has_failed }) => (steps, has_failed),
         };
-        results.iter().try_for_each(|step| self.check(&step.result))?;
+        let root = results.first().filter(|_| hop.held.is_empty()).map(|first| first.key.clone());
+        if let Some((root, once)) = root.as_deref().zip(hop.once.as_ref())
+            && self.shard.moves.serves(KeyHash::of(root)).is_ok()
+            && let Some(reply) = self.repeat_transaction((root, once), &hop)?
+        {
+            return Ok(reply);
+        }
         let now = context.log_time().as_millis();
+        let is_own = |key: &str| self.locks().get(key).is_some_and(|lock| lock.attempt.id == hop.attempt.id);
+        let is_lost = |key: &String| self.shard.moves.serves(KeyHash::of(key)).is_ok() && !is_own(key);
+        if results.iter().any(|step| hop.held.contains(&step.key) && is_lost(&step.key)) {
+            return ended(HopEnd::TooLate(now));
+        }
+        results.iter().try_for_each(|step| self.check(step, hop.held.contains(&step.key)))?;
+        let tried = match results.first().is_some_and(|first| first.result.is_some()) {
+            true => self.try_results(&mut hop, &mut results, has_failed),
+            false => self.try_commands(results),
+        };
+        let tried = match tried {
+            Err(failed) => return Ok(self.fail(hop, root, failed)),
+            Ok(_) if has_failed => return Err(self.decide_again()),
+            Ok(tried) => tried,
+        };
         let is_aborted = || now > hop.attempt.deadline || self.locks().verdict(&hop.attempt).is_some();
-        if has_failed {
-            Ok(self.fail(hop, results))
-        } else if results.len() < hop.steps.len() {
-            Ok(self.lock(hop, results))
+        if !hop.steps.is_empty() || (!hop.held.is_empty() && self.shard.moves.serves(hop.attempt.anchor).is_err()) {
+            // A hop without steps has come too late for a move of the anchor.
+            self.shard.moves.serves(tried.first().map_or(hop.attempt.anchor, |first| KeyHash::of(&first.key)))?;
+            Ok(self.lock(hop, tried))
         } else if !hop.held.is_empty() && is_aborted() {
             ended(HopEnd::TooLate(now))
         } else {
-            Ok(self.commit(hop, results))
+            Ok(self.commit(hop, tried))
         }
     }
 
@@ -129,104 +144,178 @@ impl<K: KeyedValue> Transacting<'_, K> {
         Ok(ShardReply::Settled(Box::new(settled)))
     }
 
-    /// Checks that the leader has computed a result from the present value of a key that is free to change.
-    fn check(&mut self, result: &KeyResult) -> Result<(), Moved> {
-        let (key, hash, context) = (&result.key, KeyHash::of(&result.key), self.context);
-        if self.shard.moves.serves(hash).is_ok() && !self.locks().has(key) {
+    /// Checks that a step's key is free to change, and that the leader has computed a result from its present value.
+    fn check(&mut self, StepResult { key, result, .. }: &StepResult, is_held: bool) -> Result<(), Moved> {
+        let (hash, context) = (KeyHash::of(key), self.context);
+        if self.shard.moves.serves(hash).is_ok() && (is_held || !self.locks().has(key)) {
             let is_throttled = self.shard.tracker(context.log_time()).is_throttled(hash);
             if is_throttled || is_being_erased::<K>(&self.shard.rows, &self.shard.moves, key) {
                 return Err(Moved::WAIT);
             }
             let mut change = self.shard.prepare(context, hash, key);
-            if self.shard.accept(result, &mut change) {
+            if result.as_ref().is_none_or(|result| self.shard.accept(result, &mut change)) {
                 return Ok(());
             }
         }
-        context.decide_again();
-        Err(Moved::WAIT)
+        Err(self.decide_again())
     }
 
-    /// Runs all code that could panic when the result is stored. `context` has the version of the result's entry.
-    fn try_result(&self, context: &Context<'_>, result: KeyResult) -> Tried<K> {
-        let KeyResult { key, version, outcome, .. } = result;
-        let logged_bytes = match &outcome {
-            Ok(KeyOutcome { next: NextBytes::Set(value), .. }) => Some(value.len()),
-            _ => None,
-        };
-        let (mut outcome, hash) = (read_outcome::<K>(context, outcome), KeyHash::of(&key));
-        let current = self.shard.cells.get(hash, &key).map(|record| &record.value);
-        self.shard.rows.assert_present(&context.with_table(self.shard.table(), version), hash, current, &outcome.next);
-        self.shard.size_check.assert_storable(context, &outcome.next);
-        if let Next::Set(value) = outcome.next {
-            outcome.next = Next::Set(Record::tried(&key, value));
+    fn decide_again(&self) -> Moved {
+        self.context.decide_again();
+        Moved::WAIT
+    }
+
+    /// Tries the results of a leader, and takes their steps out of the hop.
+    fn try_results(
+        &mut self,
+        hop: &mut Hop<K::Command>,
+        results: &mut Vec<StepResult>,
+        has_failed: bool,
+    ) -> Trials<K::Reply> {
+        let (context, mut tried) = (self.context, Vec::new());
+        let mut take = |place| hop.steps.extract_if(.., |step| step.place == place).next();
+        if let Some(StepResult { place, result: Some(result), .. }) = results.pop_if(|_| has_failed) {
+            let has_run = take(place).is_some_and(|step| step.precondition.holds(result.basis));
+            let Outcome { reply, ran, load, .. } = read_outcome::<K>(context, result.outcome);
+            let reply = has_run.then(|| or_stop(context, read_reply::<K>(schema_in::<K>(context), &reply)));
+            self.shard.load = self.shard.load.saturating_add(u64::from(load));
+            let failure = Failure { place, has_run, version: result.basis };
+            return Err(Failed { failure, reply, is_final: ran, kind: None });
         }
-        Tried { outcome, logged_bytes }
+        for StepResult { place, key, result, mut command, .. } in results.drain(..) {
+            if let Some(step) = take(place).filter(|_| command.is_empty() && context.is_hooked()) {
+                command = downgrade::<K>(self.version(), &ShardCommand::Run(step.into_run())).unwrap_or_default();
+            }
+            let reply = result.clone().map(|result| (place, self.shard.try_result(context, result).reply));
+            tried.push(Tried { key, step: Postponed::new::<K>(context, result, command), reply });
+        }
+        Ok(tried)
     }
 
-    fn reply(&self, schema: u32, bytes: &[u8]) -> K::Reply {
-        or_stop(self.context, read_reply::<K>(schema, bytes))
+    /// Tries decided commands, up to the first failure. An outdated one fails, and has the hop decided again.
+    fn try_commands(&mut self, results: Vec<StepResult>) -> Trials<K::Reply> {
+        let (context, shard, mut tried) = (self.context, &*self.shard, Vec::with_capacity(results.len()));
+        let rules = or_stop(context, K::TRANSACTIONS.ok_or_else(|| "the type has no `TRANSACTIONS`".to_owned()));
+        let mut trials = HashMap::new();
+        for StepResult { place, is_added, key, command, .. } in results {
+            let (mut step, hash) = (Postponed::new::<K>(context, None, command), KeyHash::of(&key));
+            let (run, record) = (or_stop(context, step.run::<K>()), shard.cells.get(hash, &key));
+            let (stored, version) = record.map(|record| (&record.value, record.version)).unzip();
+            let failure = Failure { place, has_run: run.precondition.holds(version), version };
+            if !failure.has_run {
+                return Err(Failed { failure, reply: None, is_final: true, kind: None });
+            }
+            let begin = || Trial::new(context, shard.table(), stored, &Locks::of(&shard.rows).postponed(&key));
+            let trial = trials.entry(key.clone()).or_insert_with(begin);
+            step.seed = shard.next_version(context.log_time()).max(trial.seed + 1);
+            let (Outcome { reply, ran, .. }, kind) = trial.run(context, &step, run);
+            if !ran || !rules.has_succeeded(&reply) {
+                let reply = Some(if is_added { rules.passed_on(&key, reply) } else { reply });
+                return Err(Failed { failure, reply, is_final: ran, kind });
+            }
+            shard.rows.assert_present(&context.with_table(shard.table(), 0), hash, stored, &trial.next);
+            shard.size_check.assert_storable(context, &trial.next);
+            tried.push(Tried { key, step, reply: (!is_added).then_some((place, reply)) });
+        }
+        Ok(tried)
     }
 
-    /// Ends a hop whose last result is a failure. No value changes.
-    fn fail(&mut self, hop: Hop<K::Command>, mut results: Vec<StepResult>) -> ShardReply<K::Reply> {
-        let Some(StepResult { at, result, .. }) = results.pop() else { return hopped(Vec::new(), HopEnd::Unsupported) };
-        let (step, schema) = (&hop.steps[at as usize], schema_in::<K>(self.context));
-        let has_run = step.precondition.holds(result.basis);
-        let failure = Failure { place: step.place, has_run, version: result.basis };
-        let Outcome { reply, ran, load, .. } = read_outcome::<K>(self.context, result.outcome);
-        let kept = Vec::from_iter(has_run.then_some(KeptStep { place: step.place, schema, reply }));
-        let replies = Vec::from_iter(kept.iter().map(|kept| (kept.place, self.reply(schema, &kept.reply))));
-        self.shard.load = self.shard.load.saturating_add(u64::from(load));
-        let receipt = hop.once.filter(|_| ran).map(|once| receipt(once, Some(kept), Some(failure.clone())));
+    /// Ends a hop in which a step has failed. No value changes. `root` is set if it has no lock.
+    fn fail(&mut self, hop: Hop<K::Command>, root: Option<String>, failed: Failed<K::Reply>) -> ShardReply<K::Reply> {
+        let Failed { failure, reply, is_final, kind } = failed;
+        let receipt = hop.once.filter(|_| is_final).and_then(|once| {
+            let kept = reply.as_ref().and_then(|reply| self.kept(failure.place, reply));
+            if !hop.is_command {
+                return Some(list_receipt(once, Some(Vec::from_iter(kept)), Some(failure.clone())));
+            }
+            let outcome = match failure.has_run {
+                true => KeptOutcome::FailedCommand { reply: kept?, kind: kind.map_or(0, NonZeroU8::get) },
+                false => KeptOutcome::FailedPrecondition(failure.version),
+            };
+            Some(Receipt { once, outcome })
+        });
         let mut unlock = Unlock { receipt, ..Unlock::dropping(&hop.attempt, hop.held) };
-        if let Some(receipt) = unlock.receipt.take_if(|_| unlock.keys.is_empty()) {
-            self.remember(&hop.steps[0].key, receipt);
+        if let Some((root, receipt)) = root.and_then(|root| Some((root, unlock.receipt.take()?))) {
+            self.remember(&root, receipt, Vec::new());
         }
+        let replies = Vec::from_iter(reply.map(|reply| (failure.place, reply)));
         hopped(replies, HopEnd::Ended { failure: Some(failure), unlock })
     }
 
-    fn lock(&mut self, mut hop: Hop<K::Command>, results: Vec<StepResult>) -> ShardReply<K::Reply> {
-        let (context, schema) = (self.context, schema_in::<K>(self.context));
-        let lock = Lock { attempt: hop.attempt, since: context.log_time().as_millis() };
-        let (mut rows, mut replies) = (Vec::new(), Vec::new());
-        for StepResult { at, result, command } in results {
-            let postponed =
-                Postponed { version: context.written_version().unwrap_or(join(FORMAT, schema)), result, command };
-            rows.push((Lock::row(&postponed.result.key), lock.to_bytes(&postponed)));
-            let (place, reply) =
-                (hop.steps[at as usize].place, self.try_result(context, postponed.result).outcome.reply);
-            replies.push((place, self.reply(schema, &reply)));
-            keep(&mut hop.kept, KeptStep { place, schema, reply });
+    fn lock(&mut self, mut hop: Hop<K::Command>, mut tried: Vec<Tried<K::Reply>>) -> ShardReply<K::Reply> {
+        let replies = self.take_replies(&mut hop, &mut tried);
+        if let Some(last) = hop.steps.last().filter(|_| hop.held.is_empty()) {
+            hop.attempt.anchor = KeyHash::of(&last.key);
         }
-        rows.iter().for_each(|(row, lock)| self.write(row, Some(lock)));
-        hopped(replies, HopEnd::Locked(hop.kept))
+        for Tried { key, .. } in &tried {
+            hop.held.extend((!hop.held.contains(key)).then(|| key.clone()));
+        }
+        let lock = self.new_lock(&hop);
+        tried.into_iter().for_each(|step| self.postpone(&lock, step));
+        let next = encoded(&hop.with_steps(hop.steps.iter().map(|step| step.with_command(())).collect()));
+        let write = |step: HopStep<K::Command>| {
+            let run = ShardCommand::Run(step.into_run());
+            let mut versions = [self.version(), join(FORMAT, K::VERSION)].into_iter();
+            versions.find_map(|version| Some((version, downgrade::<K>(version, &run)?))).unwrap_or_default()
+        };
+        let added = hop.steps.into_iter().filter(|step| !step.path.is_empty()).map(write).collect();
+        hopped(replies, HopEnd::Locked { next, added })
     }
 
-    /// Stores the results of all steps of a hop, and thereby commits the transaction.
-    fn commit(&mut self, hop: Hop<K::Command>, results: Vec<StepResult>) -> ShardReply<K::Reply> {
-        let (Hop { attempt, once, held, mut kept, steps }, context) = (hop, self.context);
-        let (schema, mut all, mut replies) = (schema_in::<K>(context), Vec::new(), Vec::new());
-        let root = (held.is_empty() && once.is_some()).then(|| steps[0].key.clone());
-        for (HopStep { place, key, command, .. }, StepResult { result, .. }) in steps.into_iter().zip(results) {
-            let (version, mut tried) = (result.version, self.try_result(context, result));
-            let reply = std::mem::take(&mut tried.outcome.reply);
-            replies.push((place, self.reply(schema, &reply)));
-            let step = context.is_hooked().then(|| StepRan { command, reply: self.reply(schema, &reply) });
-            keep(&mut kept, KeptStep { place, schema, reply });
-            all.push((key, version, tried, step));
-        }
-        must_succeed(context, || {
-            all.into_iter().for_each(|(key, version, tried, step)| self.store(&key, Some(version), tried, step))
+    /// Stores all steps of a hop, and thereby commits the transaction. Only a locked key waits for its unlock.
+    fn commit(&mut self, mut hop: Hop<K::Command>, mut tried: Vec<Tried<K::Reply>>) -> ShardReply<K::Reply> {
+        let (context, replies, lock) = (self.context, self.take_replies(&mut hop, &mut tried), self.new_lock(&hop));
+        let Hop { attempt, once, is_command, held, kept, .. } = hop;
+        let receipt = once.map(|once| match is_command {
+            true => Receipt { once, outcome: KeptOutcome::Command },
+            false => list_receipt(once, kept, None),
         });
-        let receipt = once.map(|once| receipt(once, kept, None));
         let mut unlock = Unlock { commits: true, receipt, ..Unlock::dropping(&attempt, held) };
+        must_succeed(context, || {
+            for step in tried {
+                if unlock.keys.contains(&step.key) {
+                    self.postpone(&lock, step);
+                    continue;
+                }
+                let version = step.step.result.as_ref().map(|result| result.version);
+                match unlock.receipt.take_if(|_| unlock.keys.is_empty()) {
+                    Some(receipt) => self.remember(&step.key, receipt, vec![(step.step, version)]),
+                    None => self.shard.store_step(context, (&step.key, step.step), version, None),
+                }
+            }
+        });
         if !unlock.keys.is_empty() {
             let verdict = Verdict { attempt, since: context.log_time().as_millis(), unlock: Some(unlock.clone()) };
             self.write(&Verdict::row(&verdict.attempt), Some(&encoded(&verdict)));
-        } else if let Some((root, receipt)) = root.zip(unlock.receipt.take()) {
-            self.remember(&root, receipt);
         }
         hopped(replies, HopEnd::Ended { failure: None, unlock })
+    }
+
+    /// Returns the replies of the caller's steps, and adds them to those that the root will keep.
+    fn take_replies(&self, hop: &mut Hop<K::Command>, tried: &mut [Tried<K::Reply>]) -> Vec<(u32, K::Reply)> {
+        let replies = Vec::from_iter(tried.iter_mut().filter_map(|step| step.reply.take()));
+        replies.iter().for_each(|(place, reply)| keep(&mut hop.kept, || self.kept(*place, reply)));
+        replies
+    }
+
+    fn kept(&self, place: u32, reply: &K::Reply) -> Option<KeptStep> {
+        let schema = schema_in::<K>(self.context);
+        Some(KeptStep { place, schema, reply: write_reply::<K>(schema, reply).ok()? })
+    }
+
+    fn new_lock(&self, hop: &Hop<K::Command>) -> Lock {
+        Lock { attempt: hop.attempt.clone(), since: self.context.log_time().as_millis() }
+    }
+
+    /// Adds a step to its key's lock, which is `new` if the key has none.
+    fn postpone(&mut self, new: &Lock, Tried { key, step, .. }: Tried<K::Reply>) {
+        let (lock, mut steps) = (self.locks().get(&key), self.locks().postponed(&key));
+        steps.push(step);
+        self.write(&Lock::row(&key), Some(&lock.as_ref().unwrap_or(new).to_bytes(steps)));
+    }
+
+    fn version(&self) -> u32 {
+        self.context.written_version().unwrap_or(join(FORMAT, K::VERSION))
     }
 
     fn unlock(&mut self, Unlock { attempt, keys, commits, mut receipt }: Unlock) -> Result<Settled, Moved> {
@@ -245,71 +334,22 @@ impl<K: KeyedValue> Transacting<'_, K> {
                 rest.push(key);
                 continue;
             }
-            if self.locks().get(&key).is_none_or(|lock| lock.attempt.id != attempt) {
+            let Some(lock) = self.locks().get(&key).filter(|lock| lock.attempt.id == attempt) else {
                 has_found_all = false;
                 continue;
-            }
-            if commits && let Some(postponed) = self.locks().postponed(&key) {
-                let version = first_version.map(|first| first + at as u64);
-                must_succeed(context, || self.store_postponed(&key, version, postponed));
-            }
-            self.write(&Lock::row(&key), None);
+            };
+            let version = first_version.map(|first| first + at as u64);
+            let steps = commits.then(|| self.locks().postponed(&key)).into_iter().flatten();
+            let steps = steps.map(|step| (step, version));
             // If an attempt has lost a lock, its failure may rest on a value that has changed since.
-            if let Some(receipt) = receipt.take_if(|_| is_last && (commits || has_found_all)) {
-                self.remember(&key, receipt);
-            }
+            must_succeed(context, || match receipt.take_if(|_| is_last && (commits || has_found_all)) {
+                Some(receipt) => self.remember(&key, receipt, steps.collect()),
+                None => steps.for_each(|(step, version)| self.shard.store_step(context, (&key, step), version, None)),
+            });
+            self.write(&Lock::row(&key), None);
+            self.shard.lock_times.add(&key, lock.since, context.log_time().as_millis());
         }
         Ok(Settled::Unlocked { rest, has_found_all })
-    }
-
-    fn store_postponed(&mut self, key: &str, version: Option<u64>, postponed: Postponed) {
-        let earlier = self.context.with_version(postponed.version);
-        self.shard.parker().wake(KeyHash::of(key), key);
-        let tried = self.try_result(&earlier, postponed.result);
-        let for_hook = AssertUnwindSafe(|| {
-            let ShardCommand::Run(run) = upgrade::<K>(postponed.version, &postponed.command).ok()? else { return None };
-            Some(StepRan {
-                command: run.command,
-                reply: read_reply::<K>(schema_in::<K>(&earlier), &tried.outcome.reply).ok()?,
-            })
-        });
-        // Only the leader runs these conversions, so their panics must not affect the key.
-        let step = earlier.is_hooked().then(|| catch_unwind(for_hook).ok()?).flatten();
-        self.store(key, version, tried, step);
-    }
-
-    fn store(&mut self, key: &str, version: Option<u64>, tried: Tried<K>, step: Option<StepRan<K>>) {
-        let mut change = self.shard.prepare(self.context, KeyHash::of(key), key);
-        change.version = version.unwrap_or(change.version);
-        (change.logged_bytes, change.is_hooked) = (tried.logged_bytes, step.is_some());
-        step.into_iter().for_each(|step| self.context.tell_hook(step, size_of::<StepRan<K>>() as u64));
-        self.shard.commit(self.context, change, |_, _, _| tried.outcome);
-    }
-
-    /// Checks whether a root remembers the name of its transaction.
-    fn admit(&mut self, root: &str, once: &Once) -> Result<Admitted, requests::Verdict> {
-        let RequestId::Named(named, retention, other) = once.clone().into() else {
-            return Err(requests::Verdict::Refused(Refused::IdempotencyConflict));
-        };
-        let (shard, hash) = (&mut *self.shard, KeyHash::of(root));
-        shard.parker().wake_clients(hash, root);
-        let rules = shard.receipts.rules::<K>(self.context, retention);
-        let records = KeyRequests::of(root, shard.cells.requests(hash), &shard.receipts, shard.table());
-        records.verdict((named, other), rules, self.context.log_time())
-    }
-
-    fn remember(&mut self, root: &str, Receipt { once, is_failure, bytes }: Receipt) {
-        // Since the first hop, only a restore can have added a record with this name.
-        let Ok(request) = self.admit(root, &once) else { return };
-        let (hash, now, bytes) = (KeyHash::of(root), self.context.log_time(), Arc::<[u8]>::from(bytes));
-        let reply = match is_failure {
-            true => KeptReply::Refusal { kind: FAILED, bytes },
-            false if bytes.is_empty() => KeptReply::Gone,
-            false => KeptReply::Reply { bytes, version: None },
-        };
-        self.shard.requests(now).record(hash, root, request, reply);
-        self.shard.tracker(now).mark_key(hash, root);
-        self.shard.hide_if_deleted(self.context, hash, root);
     }
 
     fn locks(&self) -> Locks<'_> {
@@ -333,46 +373,7 @@ fn must_succeed(context: &Context<'_>, store: impl FnOnce()) {
 }
 
 fn hopped<R>(replies: Vec<(u32, R)>, end: HopEnd) -> ShardReply<R> {
-    ShardReply::Hopped(Box::new(Hopped { replies, end }))
-}
-
-/// Adds a reply to those that the root will keep. Drops all of them once they are too large.
-fn keep(kept: &mut Option<Vec<KeptStep>>, step: KeptStep) {
-    if let Some(all) = kept {
-        all.push(step);
-    }
-    kept.take_if(|all| all.iter().map(|step| step.reply.len()).sum::<usize>() > MAX_KEPT_REPLY_BYTES);
-}
-
-fn receipt(once: Once, replies: Option<Vec<KeptStep>>, failure: Option<Failure>) -> Receipt {
-    let encode = |replies| {
-        Some(encoded(&Kept { replies, failure: failure.clone() })).filter(|all| all.len() <= MAX_KEPT_REPLY_BYTES)
-    };
-    let bytes = replies.and_then(encode).or_else(|| failure.as_ref().and_then(|_| encode(Vec::new())));
-    Receipt { once, is_failure: failure.is_some(), bytes: bytes.unwrap_or_default() }
-}
-
-/// Returns the reply to the retry of a named transaction.
-fn repeat<K: KeyedValue>(hop: &Hop<K::Command>, verdict: requests::Verdict) -> ShardReply<K::Reply> {
-    let (bytes, mut is_failure) = match verdict {
-        requests::Verdict::Ran(KeptReply::Reply { bytes, .. }) => (bytes, false),
-        requests::Verdict::Ran(KeptReply::Refusal { bytes, .. }) => (bytes, true),
-        requests::Verdict::Refused(refused) => return ShardReply::Refused(refused),
-        _ => return ShardReply::Refused(Refused::AlreadyDone),
-    };
-    let read = |step: KeptStep| {
-        let reply = read_reply::<K>(Some(step.schema).filter(|schema| reads_schema::<K>(*schema))?, &step.reply);
-        Some((step.place, reply.ok()?))
-    };
-    if let Ok(Kept { replies, failure }) = decode(&bytes) {
-        is_failure = failure.is_some();
-        let lacks_reply = replies.is_empty() && failure.as_ref().is_some_and(|failure| failure.has_run);
-        if let Some(replies) = replies.into_iter().map(read).collect::<Option<_>>().filter(|_| !lacks_reply) {
-            return hopped(replies, HopEnd::Ended { failure, unlock: Unlock::dropping(&hop.attempt, Vec::new()) });
-        }
-    }
-    // A failure without its reply must not look like a commit.
-    ShardReply::Refused(if is_failure { Refused::SerialTooOld } else { Refused::AlreadyDone })
+    ShardReply::Hopped(Box::new(Hopped { replies, is_repeated: false, end }))
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use crate::keyspaces::Keyspaces;
 use crate::keyspaces::shard_load::Sample;
 use crate::policy::Policy;
 use crate::routing::dispatcher::Dispatcher;
-use crate::routing::transactions::{Driver, describe_stuck};
+use crate::routing::transactions::{Driver, describe_contention, describe_stuck};
 use crate::shard::{
     Overdue, Phase, Shard, ShardActivity, ShardId, ShardMemory, ShardStats, has_format, written_version,
 };
@@ -301,7 +301,8 @@ impl<K: KeyedValue> KeyedType for Typed<K> {
     ) -> Option<Vec<(String, BoxFuture<()>)>> {
         let led = fleet.led::<Shard<K>>(group)?;
         let now = led.latest_log_time();
-        let overdue = led.read(|shard, _| shard.overdue(now))?;
+        let (overdue, busiest) = led.read(|shard, _| (shard.overdue(now), shard.most_locked(now)))?;
+        led.report("lock_contention", busiest.map(|busiest| describe_contention(group, busiest)));
         led.report("keys_locked", describe_stuck(group, &overdue));
         if overdue.is_empty() {
             return None;

@@ -1,7 +1,6 @@
 //! Tests transactions as a user has them. `bank.rs` tests them under faults.
 
 mod bank;
-mod checker;
 mod releases;
 mod stuck;
 mod account;

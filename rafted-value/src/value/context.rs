@@ -24,6 +24,7 @@ pub struct Context<'a> {
     clock: Option<&'a (dyn Fn() -> LogTime + Sync)>,
     table: Option<(&'a Table, u64)>,
     is_scrubbing: bool,
+    is_trial: bool,
     result: Option<&'a [u8]>,
 }
 
@@ -42,6 +43,7 @@ impl<'a> Context<'a> {
             clock: None,
             table: None,
             is_scrubbing: false,
+            is_trial: false,
             result: None,
         }
     }
@@ -122,6 +124,17 @@ impl<'a> Context<'a> {
     /// are repeated until one reports no further work.
     pub fn is_scrubbing(&self) -> bool {
         self.is_scrubbing
+    }
+
+    /// Sets [`Context::is_trial`].
+    pub fn with_trial(self) -> Self {
+        Self { is_trial: true, ..self }
+    }
+
+    /// In a command: whether its caller will drop the changes, and may run the command again later. The command must
+    /// have its usual outcome, but must leave the [environment](Context::environment) as it is.
+    pub fn is_trial(&self) -> bool {
+        self.is_trial
     }
 
     pub(crate) fn with_clock(self, clock: &'a (dyn Fn() -> LogTime + Sync)) -> Self {

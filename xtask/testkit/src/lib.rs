@@ -11,6 +11,8 @@ pub mod fleet;
 #[cfg(feature = "metrics")]
 pub mod recorder;
 pub mod relay;
+#[cfg(feature = "tokio")]
+pub mod serializable;
 #[cfg(feature = "s3")]
 mod s3;
 mod process;

@@ -14,10 +14,16 @@ requests! {
         commands: Vec<RawJson>,
         /// With `false`, even the commands for one agent run concurrently, and in any order. The default is `true`.
         ordered?: bool,
+        /// With `true`, up to 128 commands and queries run as one transaction. The first failure is then the error of
+        /// the request, and no agent changes. The `Idempotency-…` headers apply to the whole batch.
+        atomic?: bool,
     }
     /// One of many commands. The fields `idempotency_…` replace the `Idempotency-…` headers of a single command.
     CommandItem {
-        module: String, key: String, command: RawJson,
+        module: String, key: String,
+        #[serde(default, deserialize_with = "even_null")] command?: RawJson,
+        /// Replaces `command`, in an atomic batch only. Its result is in `reply`.
+        #[serde(default, deserialize_with = "even_null")] query?: RawJson,
         idempotency_key?: String, idempotency_keep_ms?: u64, idempotency_refusals?: String,
         /// With `true`, the command creates no agent, but fails with `agent_not_found`.
         if_exists?: bool,
@@ -98,6 +104,8 @@ answers! {
         refused?: bool,
         /// Is `true` if the idempotency key has remembered this refusal or failure from an earlier attempt.
         remembered?: bool,
+        /// If an atomic call of the command has failed, its agent as `QUOTA/MODULE/KEY`.
+        agent?: String,
     }
     Answers { agents: Vec<KeyAnswer>, next?: String }
     /// Either `answer`, or `error` and `message`.

@@ -12,6 +12,8 @@ answers! {
         detail?: Detail,
         /// Is `true` if the idempotency key has remembered this refusal or failure from an earlier attempt.
         remembered?: bool,
+        /// If a call of a transaction has failed, its agent as `QUOTA/MODULE/KEY`. No agent has changed then.
+        agent?: String,
         /// With the code `refused`, the error that the agent's method has returned.
         #[serde(deserialize_with = "super::even_null")] refusal?: super::RawJson,
     }

@@ -68,6 +68,8 @@ answers! {
         /// The time to which a rewind has returned.
         to?: String,
         caller: Option<String>,
+        /// Up to 16 agents that have changed in the same transaction, each as `QUOTA/MODULE/KEY`.
+        together?: Vec<String>,
         /// The name of the command or method.
         method?: String,
         #[serde(deserialize_with = "even_null")] command?: RawJson,

@@ -25,7 +25,7 @@ requests! {
         /// The keyspaces to leave out, separated by commas. Send the same value for each block.
         without?: String,
         /// Begins a backup of one moment, which pauses all shards briefly. Otherwise, each block is read at a different
-        /// time.
+        /// time, so the blocks may have half a transaction, and are no safe backup.
         #[serde(default)] moment: bool,
         /// Begins a backup that contains the idempotency keys.
         #[serde(default)] idempotency: bool,

@@ -148,6 +148,7 @@ impl<'a> CallHost<'a> {
         let then = send.then.map(|call| self.own_command(call, Some(stored::REPLY), writing)).transpose()?;
         let or_else = send.or_else.map(|call| self.own_command(call, Some(stored::REASON), writing)).transpose()?;
         let effect = dynamic::call(&id, command, then, or_else);
+        let effect = if send.atomic { effect.atomic() } else { effect };
         Ok(if send.if_exists { effect.if_exists() } else { effect })
     }
 

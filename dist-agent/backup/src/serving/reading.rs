@@ -197,8 +197,8 @@ async fn begin_for(node: &Node, without: &[String], keep: Duration) -> Result<Mo
     };
     let taken = node.kv.take_checkpoint_with(without.to_vec(), keep, read).timeout(node.timeout()).await?;
     let Some((Checkpoint { id, time, newest_keyspace }, keyspaces, quotas)) = taken else {
-        let message = "the shards could not be paused at the same time, because they are overloaded or moving: back \
-                       up later, or back up to a file with --no-pause, which reads each shard at a different moment";
+        let message = "the shards could not be paused at the same time, because they are overloaded or moving, or a \
+                       transaction is stuck: back up later, and see `ctl status`";
         return Err(ApiError { detail: Some(Detail::NotPaused), ..ApiError::new(Code::WrongState, message) });
     };
     let (time, quotas) = (time.as_millis(), quotas.map(|at| (at.index, at.last_number)));

@@ -122,8 +122,10 @@ pub struct Problem {
     pub is_overtaken: bool,
     /// Whether the idempotency key has remembered this refusal or failure. To try again, use a new key.
     pub is_remembered: bool,
+    /// If a call of a transaction has failed, its agent as `QUOTA/MODULE/KEY`. No agent has changed then.
+    pub agent: Option<Box<String>>,
     /// The last problem with each node that was asked.
-    pub by_node: Vec<Problem>,
+    pub by_node: Box<[Problem]>,
 }
 
 /// The temporary failures after which the client keeps retrying.
@@ -421,7 +423,15 @@ fn read_error(node: &str, answer: &Response) -> Problem {
     let message = body.refusal.map_or(body.message, |json| json.to_string());
     let (retry_after, detail) = (body.retry_after_ms.map(Duration::from_millis), body.detail);
     let (status, is_remembered) = (Some(status), body.remembered == Some(true));
-    Problem { status, retry_after, detail, is_remembered, ..Problem::new(Kind::Refused, node, &body.error, message) }
+    let agent = body.agent.map(Box::new);
+    Problem {
+        status,
+        retry_after,
+        detail,
+        is_remembered,
+        agent,
+        ..Problem::new(Kind::Refused, node, &body.error, message)
+    }
 }
 
 impl Problem {
@@ -434,7 +444,7 @@ impl Problem {
 
     /// Makes a problem without an HTTP status.
     pub fn new(kind: Kind, node: &str, code: &str, message: String) -> Problem {
-        let (node, code, by_node) = (node.to_owned(), code.to_owned(), Vec::new());
+        let (node, code, by_node) = (node.to_owned(), code.to_owned(), Box::default());
         Problem {
             kind,
             node,
@@ -445,6 +455,7 @@ impl Problem {
             retry_after: None,
             is_overtaken: false,
             is_remembered: false,
+            agent: None,
             by_node,
         }
     }
@@ -479,7 +490,10 @@ impl fmt::Display for Problem {
             }
             // The message of any other error has this note already.
             _ if self.is_remembered && self.refusal().is_some() => write!(f, "{code}: {message}{REMEMBERED_NOTE}"),
-            _ if self.is_of_a_node() => write!(f, "{code}: {message}"),
+            _ if self.is_of_a_node() => match self.agent.as_ref().filter(|_| self.refusal().is_some()) {
+                Some(agent) => write!(f, "{code} by {agent}: {message}"),
+                None => write!(f, "{code}: {message}"),
+            },
             _ => write!(f, "{node}: {message}"),
         }
     }

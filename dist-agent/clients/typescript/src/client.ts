@@ -163,6 +163,21 @@ export class Client {
   }
 
   /**
+   * Runs up to 128 commands and queries as one transaction, and returns their results in the given order. The queries
+   * see one moment.
+   *
+   * If an item is refused or fails, no agent changes, and the call rejects with its error. The error's `agent` names
+   * that item's agent. `key` and `keep` work as in `Agent.command`, and apply to the whole batch.
+   */
+  async atomically<Results extends unknown[] = unknown[]>(
+    quota: string,
+    items: Iterable<requests.AtomicItem>,
+    options: CallOptions & OwnKey = {},
+  ): Promise<Results> {
+    return this.run(requests.atomically<Results>(quota, items, options), options);
+  }
+
+  /**
    * Sends a query to every agent of one module in a quota, and yields their answers, in no useful order.
    *
    * The answers are fetched in pages, and `timeout` applies to each page. Each page is read at a different moment. An

@@ -151,6 +151,8 @@ export interface Problem {
   readonly refusal?: unknown;
   /** Whether the idempotency key has remembered this refusal or failure. */
   readonly isRemembered?: true;
+  /** The agent at which a transaction has failed. */
+  readonly agent?: string;
 }
 
 /** The next step of a call: another attempt, the successful response, or the final error. */
@@ -212,8 +214,9 @@ export function readError({ status, body }: Answer): Omit<Problem, "kind" | "sta
     if (typeof code === "string" && typeof message === "string") {
       // Unlike `JSON.parse`, `parse` keeps all digits of large integers.
       const refusal = code === "refused" ? { refusal: (parse(text) as Problem).refusal } : undefined;
-      if (fields["remembered"] === true) return { code, message, ...refusal, isRemembered: true };
-      if (refusal !== undefined) return { code, message, ...refusal };
+      const agent = typeof fields["agent"] === "string" ? { agent: fields["agent"] } : undefined;
+      if (fields["remembered"] === true) return { code, message, ...refusal, ...agent, isRemembered: true };
+      if (refusal !== undefined || agent !== undefined) return { code, message, ...refusal, ...agent };
       if (detail === "token_expired" || isExpiredAtProxy(status, code, message)) {
         return { code, message, hasTokenExpired: true };
       }

@@ -42,12 +42,15 @@ export class Refused extends DistAgentError {
   readonly refusal: unknown;
   /** Whether the idempotency key has remembered this error from an earlier attempt. */
   readonly isRemembered: boolean;
+  /** If a call of a transaction has failed, its agent as `QUOTA/MODULE/KEY`. No agent has changed then. */
+  readonly agent: string | undefined;
 
   /** @internal */
   constructor(problem: Omit<Problem, "kind">) {
     super(problem);
     this.refusal = problem.refusal;
     this.isRemembered = problem.isRemembered === true;
+    this.agent = problem.agent;
   }
 }
 

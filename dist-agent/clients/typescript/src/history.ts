@@ -14,6 +14,8 @@ export interface Change<Command = unknown, Reply = unknown, State = unknown> {
   /** The time to which a rewind has returned the agent. */
   readonly to: Date | undefined;
   readonly caller: string | undefined;
+  /** Up to 16 agents that have changed in the same transaction, each as `QUOTA/MODULE/KEY`. */
+  readonly together?: readonly string[];
   /** The command's name. The node shows it even if the module hides its values. */
   readonly method?: string;
   readonly command?: Command;

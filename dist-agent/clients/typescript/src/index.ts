@@ -26,6 +26,7 @@ export { START } from "./requests.js";
 export type {
   AgentAnswer,
   AgentWithDeadLetters,
+  AtomicItem,
   Conditions,
   DeadLetter,
   Expiry,

@@ -224,6 +224,20 @@ export function commands(quota: string, body: string, isExact: boolean): Request
   return { method: "POST", path, read: member("results"), changes: false, body, headers };
 }
 
+/** One command or query for `Client.atomically`. `key` is the key of the agent. */
+export type AtomicItem =
+  | { readonly module: string; readonly key: string; readonly command: unknown }
+  | { readonly module: string; readonly key: string; readonly query: unknown };
+
+/** Builds the request of an atomic batch. */
+export function atomically<T>(quota: string, items: Iterable<AtomicItem>, own: OwnKey): Request<T> {
+  const all = Array.from(items, (item) => ("query" in item ? { ...item, query: item.query ?? null } : item));
+  const changes = own.key !== undefined || all.some((item) => "command" in item);
+  const read = (answer: NodeAnswer) => (member("results")(answer) as { reply: unknown }[]).map((one) => one.reply) as T;
+  const path = `/v1/agents/${quoted(quota)}`;
+  return { method: "POST", path, read, changes, ...checkedKey(own), ...json({ atomic: true, commands: all }) };
+}
+
 /** Builds the request that ends an agent. Its result is whether the agent existed. */
 export function end(agent: string, force: boolean, own: OwnKey): Request<boolean> {
   const path = force ? `${agent}?force=true` : agent;

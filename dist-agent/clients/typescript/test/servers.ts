@@ -17,7 +17,7 @@ export type Answer =
   | { readonly stream: string; readonly stays_open?: boolean }
   // A 204 with these headers.
   | { readonly noContent: Readonly<Record<string, string>> }
-  | { readonly bytes?: string; readonly etag?: string; readonly reply?: unknown };
+  | { readonly bytes?: string; readonly httpStatus?: number; readonly etag?: string; readonly reply?: unknown };
 
 export interface Asked {
   readonly server: number;
@@ -107,10 +107,10 @@ function give(response: ServerResponse, answer: Answer, asked: Asked): void {
     const events = answer.events.map((event) => `:\n\nevent: agent\nid: 1\ndata: ${write(event)}\n\n`);
     response.end(events.join(""));
   } else {
-    const { bytes, etag } = answer as { bytes?: string; etag?: string };
+    const { bytes, httpStatus = 200, etag } = answer as { bytes?: string; httpStatus?: number; etag?: string };
     const headers = etag === undefined ? {} : { ETag: etag };
     // A node confirms a write with 204 and the new ETag.
     if (etag !== undefined && bytes === undefined) response.writeHead(204, headers).end();
-    else response.writeHead(200, headers).end(bytes ?? write(answer));
+    else response.writeHead(httpStatus, headers).end(bytes ?? write(answer));
   }
 }

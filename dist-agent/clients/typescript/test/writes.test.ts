@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { UnknownOutcome } from "../src/index.js";
+import { Refused, UnknownOutcome } from "../src/index.js";
 import { connect, failure, UNKNOWN, type Answer } from "./servers.js";
 
 test("no request forgets refusals by default", async (context) => {
@@ -74,4 +74,16 @@ test("a delay of hours ends the call immediately and is reported", { timeout: 30
     const call = client.agent("acme", "counter", "c1").command({ add: 1 }, { timeout: 60_000 });
     await assert.rejects(call, { name, retryAfter: 7_200_000 });
   }
+});
+
+test("an atomic batch is retried with its key, and its refusal names the agent", async (context) => {
+  const results = { bytes: '{"results":[{"reply":1},{"reply":2}]}' };
+  const refusal = { bytes: '{"error":"refused","message":"no","refusal":7,"agent":"acme/wallet/bob"}', httpStatus: 409 };
+  const [client, asked] = await connect(context, ["break", results, refusal]);
+  const items = [{ module: "wallet", key: "ann", command: { add: 1 } }, { module: "wallet", key: "bob", query: "get" }];
+  assert.deepEqual(await client.atomically("acme", items), [1, 2]);
+  assert.ok(asked[0]?.headers["idempotency-key"]);
+  assert.equal(asked[0].headers["idempotency-key"], asked[1]?.headers["idempotency-key"]);
+  const refused = await failure(client.atomically("acme", items), Refused);
+  assert.deepEqual([refused.agent, refused.refusal], ["acme/wallet/bob", 7]);
 });

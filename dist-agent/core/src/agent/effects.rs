@@ -38,6 +38,20 @@ impl Effect {
         self
     }
 
+    /// Makes a command commit together with the handler that returns it: see
+    /// [`Sent::atomic`](crate::agent::methods::context::Sent::atomic).
+    #[must_use]
+    pub fn atomic(mut self) -> Self {
+        self.make_atomic();
+        self
+    }
+
+    pub(crate) fn make_atomic(&mut self) {
+        if self.0.as_mut().is_ok_and(|kind| kind.make_atomic().is_none()) {
+            self.0 = Err("a sink cannot take part in a transaction: remove `atomic` from this delivery".to_owned());
+        }
+    }
+
     pub(crate) fn require_target(&mut self) {
         if self.0.as_mut().is_ok_and(|kind| kind.require_target().is_none()) {
             self.0 = Err("a delivery goes to a sink, not to an agent: remove `if_exists`".to_owned());

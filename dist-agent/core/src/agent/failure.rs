@@ -44,6 +44,8 @@ impl<E> Failure<E> {
 
     pub(crate) fn of(error: &AgentError) -> Self {
         match error.code() {
+            // The called agent exists, but one that it has called may not.
+            _ if matches!(error, AgentError::CallRefused(_)) => Self::Other(error.to_string()),
             Code::AgentNotFound => Self::NotFound,
             Code::AlreadyExists => Self::AlreadyExists,
             _ => Self::Other(error.to_string()),

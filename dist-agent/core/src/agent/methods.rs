@@ -75,10 +75,10 @@ pub trait Upgrade: Agent {
 #[diagnostic::on_unimplemented(message = "only a query can be called here: call a method with `&self`")]
 pub trait TakesCommands<A: Agent> {
     /// The result of a call. The method returns `R`, which is `T` or `Result<T, E>`. Its `#[reason]` has the type `F`.
-    type Output<R: 'static, T, E, F>;
+    type Output<R: 'static, T: 'static, E: 'static, F>;
 
     /// Takes a command. `read` extracts the method's result from the reply.
-    fn take<R: 'static, T, E, F>(
+    fn take<R: 'static, T: 'static, E: 'static, F>(
         &self,
         command: A::Command,
         read: fn(A::Reply) -> Option<R>,
@@ -115,9 +115,13 @@ pub trait IsInternal {}
 pub struct Unsent;
 
 impl<A: Agent> TakesCommands<A> for Unsent {
-    type Output<R: 'static, T, E, F> = A::Command;
+    type Output<R: 'static, T: 'static, E: 'static, F> = A::Command;
 
-    fn take<R: 'static, T, E, F>(&self, command: A::Command, _: fn(A::Reply) -> Option<R>) -> A::Command {
+    fn take<R: 'static, T: 'static, E: 'static, F>(
+        &self,
+        command: A::Command,
+        _: fn(A::Reply) -> Option<R>,
+    ) -> A::Command {
         command
     }
 }
@@ -130,9 +134,13 @@ pub struct Continuation<A: Agent, T>(pub A::Command, pub PhantomData<T>);
 pub struct OrElse;
 
 impl<A: Agent> TakesCommands<A> for OrElse {
-    type Output<R: 'static, T, E, F> = Fallback<A, F>;
+    type Output<R: 'static, T: 'static, E: 'static, F> = Fallback<A, F>;
 
-    fn take<R: 'static, T, E, F>(&self, command: A::Command, _: fn(A::Reply) -> Option<R>) -> Fallback<A, F> {
+    fn take<R: 'static, T: 'static, E: 'static, F>(
+        &self,
+        command: A::Command,
+        _: fn(A::Reply) -> Option<R>,
+    ) -> Fallback<A, F> {
         Fallback(command, PhantomData)
     }
 }

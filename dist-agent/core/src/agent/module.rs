@@ -134,6 +134,8 @@ pub trait Module: Send + Sync {
     ) -> Vec<Vec<Result<IndexValues, HandlerError>>> {
         Vec::new()
     }
+    /// Whether a query of this version has returned `Err`.
+    fn is_refusing_answer(&self, version: u32, answer: &[u8]) -> bool;
     /// Whether a query in the newest format is `#[internal]`.
     fn is_internal_query(&self, query: &[u8]) -> Result<bool, HandlerError>;
     /// Prepares a query for a node that has refused its version; see `conversions::adapt_query`.
@@ -516,6 +518,13 @@ impl<A: Agent> Module for TypedModule<A> {
         let query = conversions::read_query::<A>(version, query)?;
         let answer = catch_panic(inputs.id, || calling::query::<A>(inputs, state, query, caller))??;
         conversions::write_answer::<A>(version, &answer)
+    }
+
+    fn is_refusing_answer(&self, version: u32, answer: &[u8]) -> bool {
+        let answer = self.read_answer(version, answer.to_vec()).ok();
+        answer
+            .and_then(|answer| rafted_value::decode(&answer).ok())
+            .is_some_and(|answer| A::is_refusing_answer(&answer))
     }
 
     fn is_internal_query(&self, query: &[u8]) -> Result<bool, HandlerError> {

@@ -2,6 +2,7 @@
 //! an agent must carry a *slot*, which is room for one agent in the tenant's *quota*. A *module* is an agent type.
 
 mod turn;
+mod transactions;
 mod versions;
 mod former_hashes;
 
@@ -18,9 +19,12 @@ use tracing::{Instrument as _, debug_span};
 
 use self::former_hashes::FormerHashes;
 pub use self::former_hashes::encode_parsed;
+use self::transactions::Atomic;
+pub use self::transactions::BatchCall;
+pub(super) use self::transactions::run_batch;
 pub use self::turn::CommandDetails;
 use self::turn::Pacing;
-use super::replies::replied;
+use super::replies::{CallKind, replied};
 use super::sent_keys::{SentKey, send_once};
 use super::{Inner, as_not_happened};
 use crate::agent::module::Module;
@@ -50,6 +54,15 @@ const SETTLED_AFTER: Duration = Duration::from_millis(600);
 const LOST_REPLY: &str =
     "its reply, which may be a refusal, is too large to send or is no longer kept: query the agent";
 
+/// The kind of a reply.
+#[derive(Default)]
+struct Replied {
+    /// Whether the handler has refused the command.
+    is_refusal: bool,
+    /// Whether the reply is that of an earlier attempt.
+    is_repeated: bool,
+}
+
 pub(crate) struct CommandExecution<'a> {
     agents: &'a Inner,
     id: &'a AgentId,
@@ -77,11 +90,10 @@ pub(crate) struct CommandExecution<'a> {
     /// If the command is a sink's answer, the effect that it answers.
     answers: Option<EffectId>,
     if_exists: bool,
+    /// Set once the command is part of a transaction that needs more than its first call.
+    atomic: Option<Box<Atomic<'a>>>,
     pacing: Pacing,
-    /// Whether the handler has refused the command.
-    is_refusal: bool,
-    /// Whether the reply is that of an earlier attempt.
-    is_repeated: bool,
+    replied: Replied,
     began: Instant,
     timeout: Duration,
     deadline: Instant,
@@ -132,6 +144,8 @@ enum Attempt {
     NeedsSlot {
         log_time: u64,
     },
+    /// The same for another agent of the command's transaction.
+    CallNeedsSlot(Box<(AgentId, u64)>),
 }
 
 impl<'a> CommandExecution<'a> {
@@ -168,9 +182,9 @@ impl<'a> CommandExecution<'a> {
             lacks_disk: false,
             answers: None,
             if_exists: false,
+            atomic: None,
             pacing: Pacing::Ordinary,
-            is_refusal: false,
-            is_repeated: false,
+            replied: Replied::default(),
             began,
             timeout,
             deadline,
@@ -197,6 +211,7 @@ impl<'a> CommandExecution<'a> {
         (self.version, self.fingerprint) = (version, fingerprint(&self.command));
         (self.caller, self.if_exists) = (Caller::Agent(sender.clone()), kind.requires_target());
         let (sequence, then) = (kind.sequence(sender.as_stored()), kind.follow_ups().then.clone());
+        self.atomic = kind.timer_call().map(Atomic::of_timer);
         self.effect = Some(Box::new(SentEffect {
             sequence,
             then,
@@ -230,34 +245,43 @@ impl<'a> CommandExecution<'a> {
         let kind = if self.is_from_effect() { RequestKind::Effect } else { RequestKind::Command };
         // Pin the future before `instrument` wraps it. Otherwise the wrapper would copy this large future.
         let reply = pin!(self.execute()).instrument(span).await;
+        if let Some(atomic) = self.atomic.as_mut().filter(|_| reply.as_ref().is_err_and(|error| !error.is_unknown())) {
+            atomic.put_back();
+        }
         if self.pacing != Pacing::HadNoTurn {
             agents.counts.count(module, kind, began.elapsed(), &reply);
         }
         reply
     }
 
-    /// Thousands of these futures exist at once. So the rare steps are boxed, to keep the future small.
-    async fn execute(&mut self) -> Result<Vec<u8>, AgentError> {
+    /// Checks the command's size and its caller.
+    fn check(&self) -> Result<(), AgentError> {
         let bytes = self.command.len();
         if bytes > MAX_SENT_BYTES {
             let reason = format!("the command has {bytes} bytes, and at most {MAX_SENT_BYTES} are allowed: split it");
             return Err(AgentError::TooLarge { reason });
         }
-        self.module.check_caller(
-            self.id,
-            (self.version, &self.command),
-            &self.caller,
-            &self.agents.registry.http_sinks,
-        )?;
+        self.module.check_caller(self.id, (self.version, &self.command), &self.caller, &self.agents.registry.http_sinks)
+    }
+
+    /// Thousands of these futures exist at once. So the rare steps are boxed, to keep the future small.
+    async fn execute(&mut self) -> Result<Vec<u8>, AgentError> {
         let published = self.agents.nodes.published();
+        if self.is_batch() {
+            Box::pin(self.prepare_batch(&published)).await?;
+        } else {
+            self.check()?;
+        }
         if published.room.full_node(|| None).is_some() {
             Box::pin(self.check_room()).await?;
             self.timeout = self.left();
         }
-        self.convert_to_newest();
-        if let Err(error) = self.convert_for_all_nodes(&published) {
-            Box::pin(self.convert_after_upgrade(error)).await?;
-            self.timeout = self.left();
+        if !self.is_batch() {
+            self.convert_to_newest();
+            if let Err(error) = self.convert_for_all_nodes(&published) {
+                Box::pin(self.convert_after_upgrade(error)).await?;
+                self.timeout = self.left();
+            }
         }
         drop(published);
         let (mut given, mut hashed_from) = (None, 0);
@@ -282,7 +306,7 @@ impl<'a> CommandExecution<'a> {
                 Box::pin(self.check_state(incarnation, *oldest)).await?;
             }
             let mut permit = None;
-            if given.is_some() || self.pacing == Pacing::Bulk || self.may_create() {
+            if given.is_some() || self.pacing == Pacing::Bulk || (self.may_create() && !self.is_batch()) {
                 let turn = Box::pin(self.take_turn((incarnation, range), &mut given)).await?;
                 (permit, slots) = (Some(turn.0), turn.1);
             }
@@ -290,6 +314,7 @@ impl<'a> CommandExecution<'a> {
                 Slots::Own { use_by } if given.is_none() => {
                     (None, Some(SlotGrant { reservation: NO_RESERVATION, use_by }))
                 }
+                _ if self.is_batch() => (None, None),
                 _ => (self.slot(incarnation, range, given.take()), None),
             };
             let attempt = match self.send((incarnation, key_scope), (slot, own), permit).await {
@@ -311,6 +336,7 @@ impl<'a> CommandExecution<'a> {
                 }
                 Attempt::QuotaChanged => self.agents.quotas.forget(self.id.quota()),
                 Attempt::Held(error) => why = Some(Box::pin(self.check_hold(error)).await?),
+                Attempt::CallNeedsSlot(call) => Box::pin(self.add_slot(incarnation, *call, &mut why)).await?,
                 Attempt::NeedsSlot { log_time } => {
                     given = Box::pin(self.request_slot(self.pool(incarnation, range), log_time, &mut why)).await?;
                 }
@@ -326,7 +352,9 @@ impl<'a> CommandExecution<'a> {
     fn try_next_hash(&mut self, floor: &mut u32) -> bool {
         let (module, newest) = (self.module, self.module.version());
         let was_converted = self.agents.nodes.published().retirement(module.name()).round > 0;
-        let command = was_converted.then(|| module.downgrade(self.version, newest, &self.command)).flatten();
+        let command = (was_converted && !self.is_batch())
+            .then(|| module.downgrade(self.version, newest, &self.command))
+            .flatten();
         let Some(command) = command else { return false };
         let hash = |first: u32| Some((first, self.former.hash(first, || module.form_from(first, &command))?));
         let next = (*floor + 1..=newest).filter_map(hash).find(|(_, hash)| *hash != self.fingerprint);
@@ -412,43 +440,49 @@ impl<'a> CommandExecution<'a> {
     /// agent) may. It may be a retry of one that has already run, and the target agent detects such duplicates for only
     /// a day. If the retries were refused for that long, the effect's outcome would become unknown.
     fn runs_when_full(&self) -> bool {
-        self.is_from_effect() || self.module.runs_when_full(&self.command)
+        self.is_from_effect() || (!self.is_batch() && self.module.runs_when_full(&self.command))
     }
 
-    async fn send(
+    /// An `async fn` would keep its arguments twice.
+    fn send(
         &mut self,
         (incarnation, key_scope): (u64, u64),
         (slot, own): (Option<Box<Slot>>, Option<SlotGrant>),
         mut permit: Option<Box<Permit>>,
-    ) -> Result<Attempt, AgentError> {
+    ) -> impl Future<Output = Result<Attempt, AgentError>> {
         let grant = slot.as_deref().map(Slot::grant).copied().or(own);
-        // The fingerprint leaves out the slot, because a retry that adds a slot must still count as the same request.
-        let request = || self.request(incarnation, grant, permit.take());
-        let ran = match send_once(self.sent_key(key_scope), self.fingerprint, request).await {
-            Ok(ran) => ran,
-            // The lost attempt may have used its slot, so the slot is not put back.
-            Err(KvError::Unknown(UnknownOutcome::ReplyGone)) if !self.is_from_effect() => {
-                return Box::pin(self.ask_after_lost_reply(incarnation, key_scope)).await;
+        async move {
+            if self.is_batch() {
+                return Box::pin(self.send_batch((incarnation, key_scope), grant)).await;
             }
-            Err(error) => {
-                if !error.is_unknown() {
-                    put_back(slot);
+            // The fingerprint leaves out the slot, because a retry that adds a slot must still count as the same request.
+            let request = || self.request(incarnation, grant, permit.take());
+            let ran = match send_once(self.sent_key(key_scope), self.fingerprint, request).await {
+                Ok(ran) => ran,
+                // The lost attempt may have used its slot, so the slot is not put back.
+                Err(KvError::Unknown(UnknownOutcome::ReplyGone)) if !self.is_from_effect() => {
+                    return Box::pin(self.ask_after_lost_reply(incarnation, key_scope)).await;
                 }
-                if let Some(end) = self.effect.as_ref().and_then(|effect| earlier_end(effect.id, &error)) {
-                    return Ok(Attempt::EffectEnded(end));
+                Err(error) => {
+                    if !error.is_unknown() {
+                        put_back(slot);
+                    }
+                    if let Some(end) = self.effect.as_ref().and_then(|effect| earlier_end(effect.id, &error)) {
+                        return Ok(Attempt::EffectEnded(end));
+                    }
+                    let target = (&self.agents.keyspace, self.id);
+                    return Err(Box::pin(refused(error, self.key.as_ref(), target, self.left())).await);
                 }
-                let target = (&self.agents.keyspace, self.id);
-                return Err(Box::pin(refused(error, self.key.as_ref(), target, self.left())).await);
+            };
+            let activated = !ran.repeated && matches!(ran.reply, AgentReply::Ran { activated: true, .. });
+            let expired = matches!(ran.reply, AgentReply::Refused(Refusal::SlotExpired { .. }));
+            match slot {
+                Some(slot) if expired => slot.expired(),
+                Some(slot) if !activated => slot.put_back(),
+                _ => {}
             }
-        };
-        let activated = !ran.repeated && matches!(ran.reply, AgentReply::Ran { activated: true, .. });
-        let expired = matches!(ran.reply, AgentReply::Refused(Refusal::SlotExpired { .. }));
-        match slot {
-            Some(slot) if expired => slot.expired(),
-            Some(slot) if !activated => slot.put_back(),
-            _ => {}
+            self.interpret_reply(ran)
         }
-        self.interpret_reply(ran)
     }
 
     /// The shard has applied an attempt, but cannot send its reply, which may have been a refusal. The record of the
@@ -465,12 +499,7 @@ impl<'a> CommandExecution<'a> {
         }
     }
 
-    fn request(
-        &self,
-        incarnation: u64,
-        grant: Option<SlotGrant>,
-        permit: Option<Box<Permit>>,
-    ) -> CommandRequest<AgentCell> {
+    fn call(&self, incarnation: u64, grant: Option<SlotGrant>) -> Call {
         let is_final = self.answers.is_some() || self.key.as_ref().is_some_and(|key| key.keeps_refusals);
         let command = UserCommand {
             incarnation,
@@ -483,8 +512,17 @@ impl<'a> CommandExecution<'a> {
         let (then, if_exists) = (self.effect.as_ref().and_then(|sent| sent.then.clone()), self.if_exists);
         let (caller, answers, may_grow) = (self.caller.clone(), self.answers, self.full.is_none());
         let instance = self.effect.as_ref().and_then(|sent| sent.instance);
-        let call = Call { answers, then, instance, if_exists, may_grow, ..Call::new(caller, command) };
-        let command = Command::Call(call).into();
+        let atomic = self.atomic.as_ref().map(|atomic| atomic.parts());
+        Call { answers, then, instance, if_exists, may_grow, atomic, ..Call::new(caller, command) }
+    }
+
+    fn request(
+        &self,
+        incarnation: u64,
+        grant: Option<SlotGrant>,
+        permit: Option<Box<Permit>>,
+    ) -> CommandRequest<AgentCell> {
+        let command = Command::Call(self.call(incarnation, grant)).into();
         let mut request = self.agents.keyspace.command(self.id.as_stored(), command).timeout(self.left());
         if let Some(permit) = permit {
             request = request.admitted(permit);
@@ -507,7 +545,7 @@ impl<'a> CommandExecution<'a> {
 
     fn interpret_reply(&mut self, ran: VersionedReply<AgentReply>) -> Result<Attempt, AgentError> {
         let VersionedReply { reply, repeated, .. } = ran;
-        (self.is_refusal, self.is_repeated) = (matches!(reply, AgentReply::Declined(_)), repeated);
+        self.replied = Replied { is_refusal: matches!(reply, AgentReply::Declined(_)), is_repeated: repeated };
         if let (AgentReply::Refused(Refusal::DeclinedBefore), Some(key)) = (&reply, &self.key) {
             return Err(AgentError::AlreadyRefused { key: key.clone() });
         }
@@ -520,6 +558,7 @@ impl<'a> CommandExecution<'a> {
             return Err(held);
         }
         match reply {
+            AgentReply::CallFailed(call) => self.interpret_failed_call(&call, CallKind::Atomic),
             AgentReply::Declined(reply) if self.effect.is_some() => Ok(Attempt::EffectEnded(EffectEnd::Refused(reply))),
             AgentReply::Refused(Refusal::NeedsSlot) => {
                 self.agents.recent.remove(self.hash);
@@ -602,12 +641,7 @@ fn earlier_end(effect: EffectId, error: &KvError) -> Option<EffectEnd> {
         // An effect without a position has an idempotency key. `IdempotencyConflict` then means that the key was used
         // before, and no other effect has this key. `SerialTooOld` means that the target has since received later
         // effects from the same sender. Those are sent only after this effect has finished.
-        (
-            KvError::SerialTooOld { .. }
-            | KvError::IdempotencyConflict { .. }
-            | KvError::Unknown(UnknownOutcome::ReplyGone),
-            None,
-        ) => Some(EffectEnd::Ran),
+        (KvError::SerialTooOld { .. } | KvError::IdempotencyConflict { .. }, None) => Some(EffectEnd::Ran),
         _ => None,
     }
 }

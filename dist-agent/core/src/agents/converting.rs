@@ -248,8 +248,11 @@ impl Step<'_> {
 
     /// Whether a reply may belong to the module. The name of an ended agent is gone, so only the format can tell.
     fn may_own(&self, saved: &SavedReply<'_>, agents: &[String]) -> bool {
-        let Ok(AgentReply::Ran { reply, .. } | AgentReply::Declined(reply)) = decode(&saved.bytes) else {
-            return false;
+        let reply = match decode(&saved.bytes) {
+            _ if saved.is_of_steps() => return true,
+            Ok(AgentReply::CallFailed(call)) => return AgentCell::history_group(&call.0) == Some(self.module.name()),
+            Ok(AgentReply::Ran { reply, .. } | AgentReply::Declined(reply)) => reply,
+            _ => return false,
         };
         match agents.iter().find(|agent| saved.is_of(agent)) {
             Some(agent) => AgentCell::history_group(agent) == Some(self.module.name()),

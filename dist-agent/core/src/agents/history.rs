@@ -58,6 +58,9 @@ pub struct Change {
     pub cause: Cause,
     /// The sender of the command.
     pub caller: Caller,
+    /// Agents that have changed in the same transaction: the caller, the targets of the command's atomic calls, and the
+    /// other agents of a batch. At most 16 are listed.
+    pub together: Vec<crate::AgentId>,
     /// The command, if the change has one.
     pub command: Option<Encoded>,
     /// The reply to the command.

@@ -9,19 +9,20 @@ use quota::Rate;
 use rafted_value::{awaited, deadline_in, encode_to_vec};
 use tokio::time::Instant;
 
+use super::batch::{BatchCall, Calls, ReadResults};
 use super::command_execution::CommandExecution;
 use super::querying::QueryOptions;
-use super::replies::{OfMethod, Whole, result_of};
+use super::replies::{OfMethod, Whole, count_refusal, result_of};
 use super::{AgentWatch, Agents, Cost, TypedWatch, UntypedAgents, malformed};
 use crate::agent::Agent;
 use crate::agent::listeners::Tells;
 use crate::agent::methods::{Answers, TakesCommands, TakesQueries};
-use crate::agent::module::module_of;
+use crate::agent::module::{Module, module_of};
 use crate::agents::listening::ListenRequest;
 use crate::caller::Caller;
 use crate::config::DEFAULT_TIMEOUT;
 use crate::error::IdempotencyKeyError;
-use crate::error::refusal::Refused;
+use crate::error::refused_call::RefusedCall;
 use crate::error::{AgentError, IdempotencyKey};
 use crate::id::AgentId;
 use crate::stored::listeners::feed::Position;
@@ -85,15 +86,25 @@ impl<A: Agent> AgentHandle<A> {
 }
 
 impl<A: Agent> TakesCommands<A> for AgentHandle<A> {
-    type Output<R: 'static, T, E, F> = AgentCommandRequest<A, R>;
+    type Output<R: 'static, T: 'static, E: 'static, F> = AgentCommandRequest<A, R>;
 
-    fn take<R: 'static, T, E, F>(
+    fn take<R: 'static, T: 'static, E: 'static, F>(
         &self,
         command: A::Command,
         read: fn(A::Reply) -> Option<R>,
     ) -> Self::Output<R, T, E, F> {
         let (handle, caller) = (self.clone(), Caller::Program);
-        AgentCommandRequest { handle, command, read, caller, key: Ok(None), rate: None, timeout: DEFAULT_TIMEOUT }
+        let refused = RefusedCall::as_result::<R, T, E>;
+        AgentCommandRequest {
+            handle,
+            command,
+            read,
+            refused,
+            caller,
+            key: Ok(None),
+            rate: None,
+            timeout: DEFAULT_TIMEOUT,
+        }
     }
 }
 
@@ -141,6 +152,8 @@ pub struct AgentCommandRequest<A: Agent, R = <A as Agent>::Reply> {
     handle: AgentHandle<A>,
     command: A::Command,
     read: fn(A::Reply) -> Option<R>,
+    /// Turns the refusal of an atomic call into the method's own `Err`, if the types agree.
+    refused: fn(&RefusedCall, &dyn Module) -> Option<R>,
     caller: Caller,
     key: Result<Option<IdempotencyKey>, IdempotencyKeyError>,
     rate: Option<Rate>,
@@ -189,9 +202,40 @@ impl<A: Agent, R> AgentCommandRequest<A, R> {
         let reply = CommandExecution::new(&agents.inner, (id, module_of::<A>()), command, key, left)
             .sent_by(self.caller)
             .run()
-            .await
-            .inspect_err(count_refusal)?;
-        result_of(&reply, self.read).map_err(AgentError::unknown)
+            .await;
+        if let Err(AgentError::CallRefused(call)) = &reply
+            && let Some(result) = (self.refused)(call, agents.inner.registered(&call.agent).unwrap_or(module_of::<A>()))
+        {
+            return Ok(result);
+        }
+        result_of(&reply.inspect_err(count_refusal)?, self.read).map_err(AgentError::unknown)
+    }
+}
+
+impl<A: Agent, R: Any> Calls for AgentCommandRequest<A, R> {
+    type Output = R;
+
+    fn add_to(self, calls: &mut Vec<BatchCall>) -> Result<ReadResults<R>, AgentError> {
+        if !matches!(self.key, Ok(None)) {
+            return Err(malformed(&self.handle.id, "a call of a batch has `run_once`: set it on the batch".to_owned()));
+        }
+        BatchCall::command(self.handle.id, module_of::<A>(), self.caller, Vec::new(), false).add(
+            calls,
+            &self.command,
+            self.read,
+        )
+    }
+}
+
+impl<A: Agent, R: Any> Calls for AgentQueryRequest<A, R> {
+    type Output = R;
+
+    fn add_to(self, calls: &mut Vec<BatchCall>) -> Result<ReadResults<R>, AgentError> {
+        BatchCall::query(self.handle.id, module_of::<A>(), self.options.caller, Vec::new()).add(
+            calls,
+            &self.query,
+            self.read,
+        )
     }
 }
 
@@ -330,7 +374,3 @@ impl<A: Agent> AgentEraseRequest<A> {
 }
 
 awaited!(AgentEraseRequest<A: Agent> => Result<(), AgentError>);
-
-fn count_refusal(error: &AgentError) {
-    Refused::Program.count(error.refusal_reason());
-}

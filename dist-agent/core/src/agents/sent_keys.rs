@@ -115,6 +115,18 @@ pub(crate) fn send_once<K: KeyedValue>(
     }
 }
 
+/// Returns the name of an atomic batch whose calls have the fingerprint `hash`. No earlier release has such records.
+pub(crate) fn batch_key(
+    given: &IdempotencyKey,
+    caller: &Caller,
+    key_scope: u64,
+    hash: u64,
+) -> raft_kv::request::IdempotencyKey {
+    let key = caller.subject().filter(|_| !given.is_of_user).map_or_else(|| given.clone(), |user| given.of_user(user));
+    let key = if key_scope == 0 { key } else { key.in_scope(key_scope) };
+    raft_kv::request::IdempotencyKey::numbered(&key.name, key.serial).with_fingerprint(hash ^ owner_of(caller) ^ OWNED)
+}
+
 /// A client keeps its hash if its token or role changes. Without a list of clients, they all count as the program.
 fn owner_of(caller: &Caller) -> u64 {
     let (kind, name) = match caller {

@@ -208,7 +208,9 @@ impl ShardReporter {
     /// Updates the counts, and builds a report if one is due. A slow command of the shard blocks this function.
     fn check(&mut self, now: Instant) {
         let changed = self.shard.read(|shard, context| {
-            let position = (context.index(), context.log_time().as_millis());
+            // A locked agent may still take a slot that was valid when its lock began.
+            let log_time = shard.oldest_lock().map_or(context.log_time(), |since| since.min(context.log_time()));
+            let position = (context.index(), log_time.as_millis());
             (shard.tenure() == Some(self.tenure) && self.counted != Some(position)).then(|| (position, shard.tally()))
         });
         if let Some((position, tally)) = changed.flatten() {

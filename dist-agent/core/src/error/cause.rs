@@ -159,6 +159,7 @@ impl AgentError {
             (Self::AgentFailed { .. }, _) => Code::AgentFailed,
             (Self::TooLarge { .. }, _) => Code::TooLarge,
             (Self::AlreadyRefused { .. }, _) => Code::Refused,
+            (Self::CallRefused(call), _) => call.code,
             (Self::IdempotencyConflict { .. }, _) => Code::IdempotencyConflict,
             (Self::SerialTooOld { .. }, _) => Code::SerialTooOld,
             (Self::RateLimited { .. }, _) => Code::RateLimited,

@@ -15,7 +15,7 @@ use crate::blob::Blob;
 use crate::caller::Caller;
 use crate::error::refusal::Refused;
 use crate::error::{AgentError, IdempotencyKeyError};
-use crate::id::IdError;
+use crate::id::{AgentId, IdError};
 
 /// The default for `Retry-After`, used if the error does not specify a retry delay.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -45,13 +45,23 @@ pub struct ApiError {
     pub refusal: Option<String>,
     /// Whether an idempotency key has remembered this error from an earlier attempt.
     pub is_remembered: bool,
+    /// The agent at which a transaction has failed.
+    pub agent: Option<Box<AgentId>>,
 }
 
 impl ApiError {
     /// Makes an error with the default retry delay.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         let retry_after = (code.status() == StatusCode::TOO_MANY_REQUESTS).then_some(RETRY_AFTER);
-        Self { code, message: message.into(), retry_after, detail: None, refusal: None, is_remembered: false }
+        Self {
+            code,
+            message: message.into(),
+            retry_after,
+            detail: None,
+            refusal: None,
+            is_remembered: false,
+            agent: None,
+        }
     }
 
     /// Makes the error for a refusal, with the code and the retry delay of `reason`.
@@ -95,6 +105,7 @@ impl ApiError {
     /// Returns `None` if the error is no failure.
     fn without_failure(&self) -> Option<Self> {
         let hidden = (self.code == Code::AgentFailed).then(|| Self::new(self.code, HIDDEN_FAILURE))?;
+        let hidden = Self { agent: self.agent.clone(), ..hidden };
         Some(if self.is_remembered { hidden.remembered() } else { hidden })
     }
 
@@ -126,8 +137,16 @@ impl ApiError {
     pub fn body(&self) -> ErrorBody {
         let (error, message) = (self.code.name().to_owned(), self.message.clone());
         let refusal = self.refusal.as_deref().and_then(|json| serde_json::from_str(json).ok());
-        let remembered = self.is_remembered.then_some(true);
-        ErrorBody { refusal, error, message, retry_after_ms: self.retry_millis(), detail: self.detail, remembered }
+        let (remembered, agent) = (self.is_remembered.then_some(true), self.agent.as_ref().map(|id| id.stored()));
+        ErrorBody {
+            refusal,
+            error,
+            message,
+            retry_after_ms: self.retry_millis(),
+            detail: self.detail,
+            remembered,
+            agent,
+        }
     }
 
     fn retry_millis(&self) -> Option<u64> {
@@ -171,6 +190,9 @@ impl From<AgentError> for ApiError {
         };
         match &error {
             AgentError::Malformed { reason, .. } if code == Code::Forbidden => Self::new(code, reason),
+            AgentError::CallRefused(call) => {
+                Self { agent: Some(Box::new(call.agent.clone())), refusal: call.json.clone(), ..plain() }
+            }
             AgentError::QuotaNotFound { quota } => Self::new(code, no_quota(quota)),
             AgentError::RateLimited { retry_after, .. } | AgentError::Overloaded { retry_after, .. } => {
                 Self { retry_after: Some(*retry_after), ..plain() }

@@ -4,7 +4,7 @@
 use raft_kv::{RowChanges, Terms};
 
 use crate::caller::Caller;
-use crate::stored::command::{Call, Command};
+use crate::stored::command::{AtomicParts, Call, Command};
 use crate::stored::conversion::OldBatch;
 use crate::stored::effects::outbox::{EffectId, OutboxEpoch};
 use crate::stored::effects::{EffectKind, VersionedCommand};
@@ -67,6 +67,8 @@ rafted_value::messages! {
         ReleaseOf { restore: u32, sends_effects: bool },
         /// A restore with `is_held` and `undoes_after`.
         RestoreUndoing(Box<(Restore, bool, u64)>),
+        /// A call with `AtomicParts`. The box also has its sender, `may_grow` and `if_exists`.
+        Atomic { parts: Box<(AtomicParts, Option<Sender>, bool, bool)>, command: UserCommand },
     }
 }
 
@@ -75,8 +77,10 @@ impl AgentCommand {
     /// large because JSON grows when it is encoded.
     pub(crate) fn may_be_large(&self) -> bool {
         use AgentCommand::*;
-        let is_undecided_call =
-            matches!(self, User(_) | FromProgram(_) | From { .. } | WithoutGrowth { .. } | ForExisting { .. });
+        let is_undecided_call = matches!(
+            self,
+            User(_) | FromProgram(_) | From { .. } | WithoutGrowth { .. } | ForExisting { .. } | Atomic { .. }
+        );
         is_undecided_call || matches!(self, Restore(_) | RestoreHeld(_) | RestoreUndoing(_) | ReplaceEffects(_))
     }
 
@@ -85,6 +89,23 @@ impl AgentCommand {
         use AgentCommand::*;
         matches!(self, Settle { .. } | SettleOwned(_) | SettleKeepingIds(_) | OrElse(_) | OrElseWith(_) | Claim(_))
             || matches!(self, Drop { .. } | End { .. })
+    }
+
+    pub(crate) fn is_query(&self) -> bool {
+        matches!(self, Self::Atomic { parts, .. } if parts.0.is_query)
+    }
+
+    /// Whether this is a decided call whose handler has refused or failed.
+    pub(crate) fn will_fail(&self) -> bool {
+        use AgentCommand::*;
+        let decision = match self {
+            Decided { decision, .. } => decision,
+            DecidedWithRows { decision, .. } => &decision.0,
+            Recorded { decision, .. } => &decision.0,
+            CallWithTerms { decision, .. } => &decision.0,
+            _ => return false,
+        };
+        !decision.outcome.as_ref().is_ok_and(|outcome| !outcome.is_refusal())
     }
 
     /// Returns the user's command, if this is a call.
@@ -114,6 +135,10 @@ impl From<AgentCommand> for Command {
             WithoutGrowth { sender, command } => Self::Call(Call { may_grow: false, ..sent_call(*sender, command) }),
             ForExisting { sender, command } => {
                 Self::Call(Call { if_exists: true, may_grow: sender.1, ..sent_call(sender.0, command) })
+            }
+            Atomic { parts, command } => {
+                let (atomic, sender, may_grow, if_exists) = *parts;
+                Self::Call(Call { atomic: Some(Box::new(atomic)), may_grow, if_exists, ..sent_call(sender, command) })
             }
             Decided { decision, command } => decided_call(*decision, None, command),
             DecidedWithRows { decision, command } => {
@@ -237,7 +262,7 @@ fn decided_call(mut decision: Decision, recorded: Option<Reason>, command: UserC
 
 fn encode_call(call: Call) -> AgentCommand {
     use AgentCommand::*;
-    let Call { command, caller, answers, then, instance, if_exists, may_grow, decision, recorded } = call;
+    let Call { command, caller, answers, then, instance, if_exists, may_grow, decision, recorded, atomic } = call;
     if let Some(decision) = decision {
         return match (split(Decision { answers: answers.map(Box::new), ..decision }), recorded) {
             ((decision, rows, Some(terms)), reason) => {
@@ -257,11 +282,14 @@ fn encode_call(call: Call) -> AgentCommand {
         }
         (Caller::Agent(id), _) if if_exists => Some(Sender::IfExists { agent: id.stored(), then }),
         (Caller::Sink(name), _) if if_exists => Some(Sender::SinkIfExists { name, answers }),
-        (caller, _) if if_exists => {
+        (caller, _) if if_exists && atomic.is_none() => {
             return ForExisting { sender: Box::new((Sender::new(caller, answers, then), may_grow)), command };
         }
         (caller, _) => Sender::new(caller, answers, then),
     };
+    if let Some(atomic) = atomic {
+        return Atomic { parts: Box::new((*atomic, sender, may_grow, if_exists)), command };
+    }
     match sender {
         sender if !may_grow => WithoutGrowth { sender: Box::new(sender), command },
         Some(sender) => From { sender: Box::new(sender), command },

@@ -109,7 +109,7 @@ impl OlderForm<AgentCell> for AgentCell {
                 AgentCell::from_saved(&saved.cell).is_ok_and(|it| needs_forms_7(&it))
             }
             ReplaceEffects(pairs) => pairs.iter().any(|(effect, _)| is_of_forms_7(effect)),
-            ReleaseOf { .. } => true,
+            ReleaseOf { .. } | Atomic { .. } => true,
             // A leader decides a command in the forms of its sender.
             _ => false,
         };
@@ -122,7 +122,9 @@ fn needs_forms_7(cell: &AgentCell) -> bool {
 }
 
 fn is_of_forms_7(effect: &EffectKind) -> bool {
-    matches!(effect, EffectKind::Bound(_) | EffectKind::TimerRunAs { .. }) || effect.has_derived_id()
+    matches!(effect, EffectKind::Bound(_) | EffectKind::TimerRunAs { .. })
+        || effect.has_derived_id()
+        || effect.timer_call().is_some()
 }
 
 impl CellWithoutRows {

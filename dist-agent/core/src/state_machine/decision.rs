@@ -26,6 +26,7 @@
 //! [`Agent::downgrade`]: crate::Agent::downgrade
 
 mod calls;
+mod atomic;
 mod full_disks;
 mod runners;
 

@@ -1,5 +1,8 @@
 //! Runs an agent's timeout. If the agent has named timers, the commands of the due ones run one after the other, and
 //! their outcomes are combined. A timer that fails is postponed and reported, so it does not block the others.
+//!
+//! A tick cannot begin a transaction. If a timer makes atomic calls, its outcome is dropped, and the agent sends the
+//! timer's command to itself. Until that effect runs, the timer stays set, so that other commands can still cancel it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,13 +18,13 @@ use super::sink_room;
 use crate::agent::floors::floor_of;
 use crate::agent::module::{Inputs, Module};
 use crate::caller::Caller;
-use crate::rules::identifies_effects;
+use crate::rules::{has_transactions, identifies_effects};
 use crate::state_machine::local_state::failed_timeouts::key_of_timer;
 use crate::stored::effects::outbox::{MAX_EFFECT_BYTES, MAX_EFFECTS, Outbox, check_size};
-use crate::stored::effects::{EffectKind, timer_runs};
+use crate::stored::effects::{EffectKind, TimerCall, timer_runs};
 use crate::stored::named_timers::{MAX_READ_TIMERS, NamedTimers, StoredTimer, TIMERS};
 use crate::stored::outcome::{HandlerOutcome, StateChange};
-use crate::stored::state::{HandlerError, StoredState, failed};
+use crate::stored::state::{HandlerError, StoredState, failed, too_early};
 use crate::stored::timers::{Moment, TIMEOUT_RETRY_AFTER};
 
 /// The due timers of an agent share one outcome, up to this size and this time. The others fire at the next tick.
@@ -34,6 +37,9 @@ const MAX_FAILURES_PER_TICK: usize = 100;
 
 /// The maximum size of one timer's outcome. It leaves room in the log entry for other timers and agents.
 const MAX_TIMER_BYTES: usize = 7 << 20;
+
+/// A timer that fires once is postponed by a century while its transaction waits, or is a dead letter.
+const WHILE_SENT: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// The effects that precede those of the next timer.
 #[derive(Clone, Copy)]
@@ -141,7 +147,9 @@ fn fire(
     let moved = timers.follow_calendar(name, &due, now);
     let (fired, caller) = (with_timers(timers)?, Caller::Agent(inputs.id.clone()));
     let waits_for_sink = due.is_declared && due.repeats() && undelivered.contains(name);
-    if moved.is_ok() && (waits_for_sink || due.has_already_run()) {
+    let mut calls = outbox.into_iter().flat_map(|outbox| &outbox.waiting).filter_map(|sent| sent.kind.timer_call());
+    let waits_for_run = due.repeats() && calls.any(|call| call.name == name && call.times == due.hash_of_times());
+    if moved.is_ok() && (waits_for_sink || waits_for_run || due.has_already_run()) {
         return Ok(with_rows((HandlerOutcome::unchanged(state), fired)));
     }
     let (local, timer) = (local(inputs.context), key_of_timer(inputs.id.as_stored(), name));
@@ -163,6 +171,15 @@ fn fire(
     let mut ran = moved
         .and_then(|()| code.run(Inputs { rows: Some(&fired), moment, ..inputs }, Some(state), call, &caller))
         .map(with_rows);
+    if ran.as_ref().is_ok_and(|one| one.effects.iter().any(EffectKind::is_atomic)) {
+        let (time, run) = (due.regular_time(due_at), moment.timer_run.unwrap_or_default());
+        let call = TimerCall { name: name.to_owned(), times: due.hash_of_times(), time, salt: due.salt, run };
+        let effects = vec![EffectKind::of_timer(inputs.id.as_stored(), due.command.clone(), call)];
+        let until = now.saturating_add(WHILE_SENT);
+        let after = if due.repeats() { fired } else { with_timers(inputs.timers().postponed(name, until)?)? };
+        let outcome = with_rows((HandlerOutcome { effects, ..HandlerOutcome::unchanged(state) }, after));
+        ran = if has_transactions(inputs.context) { Ok(outcome) } else { Err(too_early("`atomic`")) };
+    }
     if let Ok(HandlerOutcome { effects, .. }) = &mut ran {
         let undelivered = undelivered.iter().copied().chain(new.iter().filter_map(EffectKind::timer));
         timer_runs::drop_needless_withdrawals(effects, undelivered);
@@ -223,6 +240,38 @@ fn fire(
     }
 }
 
+/// Runs the command of a timer that makes atomic calls, unless the timer was cancelled, or has got other times.
+pub(super) fn run_later(
+    module: &dyn Module,
+    inputs: Inputs<'_>,
+    state: Option<StoredState<'_>>,
+    TimerCall { name, times, time, salt, run }: &TimerCall,
+) -> Result<HandlerOutcome, HandlerError> {
+    let ((state, before), mut timers) = (state.zip(inputs.rows).ok_or(HandlerError::NotFound)?, inputs.timers());
+    let Some(timer) = timers.get(name).filter(|timer| timer.hash_of_times() == *times) else {
+        return Ok(HandlerOutcome::unchanged(state));
+    };
+    let mut fired = before.clone();
+    if !timer.repeats() {
+        timers.cancel(name);
+        fired.store(inputs.context, TIMERS, timers.0).map_err(failed)?;
+    }
+    let inputs = Inputs { rows: Some(&fired), moment: Moment { timer_run: Some(*run), ..inputs.moment }, ..inputs };
+    let command = (timer.command.version, &timer.command.bytes[..]);
+    let code = module.code_for(state.version.max(command.0).max(floor_of(module.name())));
+    let (mut outcome, mut after) = code.run(inputs, Some(state), command, &Caller::Agent(inputs.id.clone()))?;
+    // If the method itself returns `Err`, the timer counts as fired.
+    if outcome.is_refusal() {
+        (outcome, after) = (HandlerOutcome::unchanged(state), fired.clone());
+    }
+    if timer.is_declared {
+        timer_runs::mark(&mut outcome.effects, name);
+    }
+    timer_runs::derive_ids(&mut outcome.effects, name, *time, *salt);
+    let on_tick = inputs.timeout_at(Inputs { rows: Some(&after), ..inputs }.timers().earliest());
+    Ok(HandlerOutcome { on_tick, rows: after.changes_since(before).map(Box::new), ..outcome })
+}
+
 fn report_old_calendar(inputs: Inputs<'_>, name: &str, timer: &StoredTimer) {
     let old = timer.calendar.as_deref().filter(|calendar| calendar.as_in_crontab().is_some());
     if let Some((calendar, local)) = old.zip(local(inputs.context))
@@ -265,7 +314,7 @@ fn is_dropped_job(inputs: Inputs<'_>, name: &str) -> Option<bool> {
 }
 
 impl HandlerOutcome {
-    pub(super) fn unchanged(StoredState { version, form, .. }: StoredState<'_>) -> Self {
+    pub(crate) fn unchanged(StoredState { version, form, .. }: StoredState<'_>) -> Self {
         let (reply, on_tick, effects, told, rows, terms) = Default::default();
         Self {
             next: StateChange::Keep,

@@ -39,7 +39,8 @@ impl HookAdapter {
 
 impl KeyedHook<AgentCell> for HookAdapter {
     async fn command_ran(&self, key: &KeyEvent<'_, AgentCell>, command: &AgentCommand, reply: &AgentReply) {
-        let Some(command) = command.called() else { return };
+        // The query of a batch has no version.
+        let Some(command) = command.called().filter(|command| command.version != 0) else { return };
         let reply = match reply {
             AgentReply::Ran { reply, .. } => reply,
             // A caller's refused command has not run, even if its idempotency key is remembered.

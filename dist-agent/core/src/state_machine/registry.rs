@@ -49,6 +49,8 @@ pub struct Registry {
     pub(crate) jobs: jobs::Jobs,
     /// For each module that is served over HTTP, the function that writes its replies as JSON.
     pub shown_replies: BTreeMap<&'static str, ShowReply>,
+    /// The same for the answers to queries.
+    pub shown_answers: BTreeMap<&'static str, ShowReply>,
     app_types: Option<Arc<dyn AppTypes>>,
     /// Everything that changes while the node runs.
     pub local: Arc<LocalState>,
@@ -296,7 +298,8 @@ impl Registry {
 
 /// Returns the running state of the node on which a command or query runs.
 pub(super) fn local<'a>(context: &Context<'a>) -> Option<&'a LocalState> {
-    Some(&context.environment::<Registry>()?.local)
+    // A trial must not publish its messages, or wake the sender of effects.
+    Some(&context.environment::<Registry>().filter(|_| !context.is_trial())?.local)
 }
 
 impl std::fmt::Debug for Registry {

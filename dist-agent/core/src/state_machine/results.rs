@@ -140,8 +140,8 @@ pub(crate) fn run_handled(
             return Outcome::keep(AgentReply::Failed(reason));
         }
     };
-    let is_refusal = matches!(handled.next, StateChange::Refuse | StateChange::SetAndRefuse(_));
-    let declined = (is_refusal && (is_effect || Rules::of(context).marks_refusals)).then(|| handled.reply.clone());
+    let declined =
+        (handled.is_refusal() && (is_effect || Rules::of(context).marks_refusals)).then(|| handled.reply.clone());
     // If a refusal is not remembered, a retry runs the handler again. In two cases it must be remembered, so the
     // refusal is treated as `Keep`.
     //
@@ -181,7 +181,8 @@ pub(crate) fn run_handled(
         erasing::mark_forgetting(&mut outcome.next, known, command.incarnation);
     }
     // A caller must learn that its command has used a slot.
-    let is_marked = matches!(outcome.reply, AgentReply::Ran { activated, .. } if is_effect || !activated);
+    let is_marked =
+        matches!(outcome.reply, AgentReply::Ran { activated, .. } if is_effect || !activated || context.is_trial());
     if let Some(reply) = declined.filter(|_| is_marked) {
         outcome.reply = AgentReply::Declined(reply);
     }

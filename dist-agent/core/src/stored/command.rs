@@ -2,9 +2,11 @@
 
 use super::conversion::OldBatch;
 use super::effects::outbox::EffectId;
-use super::effects::{EffectKind, VersionedCommand};
+use super::effects::{EffectKind, TimerCall, VersionedCommand};
 use super::history::{Cause, Encoded, MAX_MESSAGE_BYTES, Reason, RewindRequest};
-use super::message::{AgentCell, ClaimRequest, DecidedTimeout, Decision, Repair, Restore, Settlement, UserCommand};
+use super::message::{
+    AgentCell, ClaimRequest, DecidedTimeout, Decision, Repair, Restore, Settlement, SlotGrant, UserCommand,
+};
 use super::named_timers::instance_in;
 use super::sender::Sender;
 use crate::caller::Caller;
@@ -100,7 +102,26 @@ pub struct Call {
     pub(crate) decision: Option<Decision>,
     /// If the leader has decided the command for an agent with a history, the reason to record there.
     pub(crate) recorded: Option<Reason>,
+    /// The log omits this part, too.
+    pub(crate) atomic: Option<Box<AtomicParts>>,
 }
+
+rafted_value::messages! {
+    /// The parts of a [`Call`] that only transactions need.
+    #[derive(Default)]
+    pub struct AtomicParts {
+        /// The slots for the agents that the transaction creates.
+        pub(crate) slots: Vec<(String, SlotGrant)>,
+        /// Whether the command is a query.
+        pub(crate) is_query: bool,
+        /// The other agents that a batch changes.
+        pub(crate) together: Vec<String>,
+        pub(crate) timer: Option<TimerCall>,
+    }
+}
+
+/// An entry of a history lists at most this many agents of its transaction.
+pub(crate) const MAX_TOGETHER: usize = 16;
 
 impl Call {
     pub(crate) fn new(caller: Caller, command: UserCommand) -> Self {
@@ -114,7 +135,17 @@ impl Call {
             may_grow: true,
             decision: None,
             recorded: None,
+            atomic: None,
         }
+    }
+
+    pub(crate) fn is_query(&self) -> bool {
+        self.atomic.as_ref().is_some_and(|atomic| atomic.is_query)
+    }
+
+    /// Whether another agent, or a sink, has sent the call that began this one's transaction.
+    pub(crate) fn is_from_effect(&self) -> bool {
+        self.answers.is_some() || self.command.origin.is_some_and(|origin| origin.hops > 0)
     }
 
     /// Whether the agent meets the conditions `if_exists` and `instance`.

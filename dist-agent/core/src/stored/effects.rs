@@ -13,7 +13,7 @@ use self::outbox::backlog::Backlog;
 use crate::id::AgentId;
 
 pub use self::follow_ups::VersionedCommand;
-pub(crate) use self::follow_ups::{Bound, FollowUps, Linked};
+pub(crate) use self::follow_ups::{Bound, FollowUps, Linked, TimerCall};
 
 /// How long a target accepts an effect, counted from when the effect was read from the outbox. It is measured in *log
 /// time*, a shard's own clock, which advances only with the shard's log entries.

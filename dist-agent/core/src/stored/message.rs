@@ -190,7 +190,7 @@ rafted_value::messages! {
 
     /// One slot of a reservation.
     #[derive(Copy, Eq)]
-    pub(crate) struct SlotGrant {
+    pub struct SlotGrant {
         /// The id of the reservation, assigned by the Raft group that stores the quotas. The reservation is valid for
         /// the range of key hashes that contains the agent's key, no matter which shard owns that range.
         pub(crate) reservation: u64,
@@ -229,6 +229,8 @@ rafted_value::messages! {
         Buried { all: bool, buried: Box<Buried> },
         /// The reply to `Command::Rewind`.
         Rewound(Rewound),
+        /// An atomic call has failed, so nothing has changed. The box has its agent, and its encoded reply.
+        CallFailed(Box<(String, Vec<u8>)>),
     }
 
     /// Why a command did not run.
@@ -394,9 +396,22 @@ rafted_value::messages! {
 }
 
 impl AgentReply {
+    /// Returns the reply for the caller of a transaction in which the agent `key` has failed with this reply.
+    pub(crate) fn of_call(self, key: &str) -> Self {
+        match self {
+            Self::CallFailed(_) => self,
+            reply => {
+                Self::CallFailed(Box::new((key.to_owned(), rafted_value::encode_to_vec(&reply).unwrap_or_default())))
+            }
+        }
+    }
+
     /// Whether this reply to an effect means that the effect has changed nothing, and never will.
     pub(crate) fn is_rejection(&self) -> bool {
         use Refusal::{Exists, Malformed, NotFound};
+        if let Self::CallFailed(call) = self {
+            return rafted_value::decode::<Self>(&call.1).is_ok_and(|reply| reply.is_rejection());
+        }
         matches!(self, Self::Declined(_) | Self::Failed(_) | Self::Refused(Malformed(_) | NotFound | Exists))
     }
 }

@@ -247,6 +247,12 @@ impl StoredTimer {
         self.period > 0 || self.calendar.is_some()
     }
 
+    /// Identifies the times for which the timer was set. The result stays the same when the timer fires.
+    pub(crate) fn hash_of_times(&self) -> u64 {
+        let calendar = self.calendar.as_deref().and_then(|calendar| rafted_value::encode_to_vec(calendar).ok());
+        fingerprint(&calendar.unwrap_or_else(|| [self.first.as_millis(), self.period].map(u64::to_le_bytes).concat()))
+    }
+
     pub(crate) fn is_job(&self) -> bool {
         self.calendar.as_ref().is_some_and(|calendar| calendar.is_job)
     }

@@ -84,6 +84,10 @@ impl HandlerOutcome {
         Ok(self)
     }
 
+    pub(crate) fn is_refusal(&self) -> bool {
+        matches!(self.next, StateChange::Refuse | StateChange::SetAndRefuse(_))
+    }
+
     pub(crate) fn forgets(&self) -> bool {
         self.effects.contains(&EffectKind::Forget)
     }
@@ -106,8 +110,7 @@ impl HandlerOutcome {
     /// If the caller has asked for the reply, adds the effect that sends it. The reply is thus committed with the outcome.
     /// `then` comes with the caller's instance.
     pub(crate) fn answering(mut self, caller: &Caller, then: Option<(VersionedCommand, Option<u64>)>) -> Self {
-        let is_refusal = matches!(self.next, StateChange::Refuse | StateChange::SetAndRefuse(_));
-        if let (Caller::Agent(caller), Some((then, instance)), false) = (caller, then, is_refusal) {
+        if let (Caller::Agent(caller), Some((then, instance)), false) = (caller, then, self.is_refusal()) {
             self.effects
                 .push(EffectKind::follow_up(caller.as_stored(), then, Some(self.reply.clone())).bound_to(instance));
         }

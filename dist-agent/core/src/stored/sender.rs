@@ -1,6 +1,7 @@
 //! The encoding of a [`Caller`] in a command.
 
 use dist_agent_api::Role;
+use rafted_value::{decode, encode_to_vec};
 
 use super::effects::VersionedCommand;
 use super::effects::outbox::EffectId;
@@ -26,6 +27,8 @@ rafted_value::messages! {
         SinkIfExists { name: String, answers: Option<EffectId> },
         /// An agent whose command is a bound follow-up, or has one.
         Bound(Box<BoundSender>),
+        /// Only histories contain this variant: an encoded `Option<Sender>`, and agents of the same transaction.
+        Together(Box<(Vec<u8>, Vec<String>)>),
     }
 
     /// The fields of a `Call` with an `instance`.
@@ -38,6 +41,19 @@ rafted_value::messages! {
 }
 
 impl Sender {
+    /// Adds the agents that change together with the recorded one. `None` stands for Rust code.
+    pub(crate) fn together(sender: Option<Box<Self>>, agents: Vec<String>) -> Box<Self> {
+        Box::new(Self::Together(Box::new((encode_to_vec(&sender).unwrap_or_default(), agents))))
+    }
+
+    /// Reverses [`Self::together`].
+    pub(crate) fn apart(sender: Option<Box<Self>>) -> (Option<Box<Self>>, Vec<String>) {
+        match sender.map(|sender| *sender) {
+            Some(Self::Together(parts)) => (decode(&parts.0).unwrap_or_default(), parts.1),
+            sender => (sender.map(Box::new), Vec::new()),
+        }
+    }
+
     /// Returns `None` for Rust code, and for an unknown caller.
     pub(crate) fn new(caller: Caller, answers: Option<EffectId>, then: Option<VersionedCommand>) -> Option<Self> {
         let index = |role| (0..).zip(ROLES).find(|(_, known)| *known == role).map_or(0, |(at, _)| at);
@@ -59,6 +75,7 @@ impl From<Sender> for Caller {
                 AgentId::from_stored(&agent).map_or(Self::Unknown, Self::Agent)
             }
             Sender::Bound(sender) => Sender::Agent(sender.agent).into(),
+            Sender::Together(_) => Sender::apart(Some(Box::new(sender))).0.map_or(Self::Program, |it| (*it).into()),
             Sender::User(subject) => Self::User { subject },
             Sender::Sink { name, .. } | Sender::SinkIfExists { name, .. } => Self::Sink(name),
             Sender::Client { name, role } => {

@@ -8,6 +8,7 @@ use rafted_value::LogTime;
 use super::shard::TestShard;
 use super::shard::calls::HeldCall;
 use crate::agent::module::Module;
+use crate::agents::batch::BatchCall;
 use crate::agents::finding::{EncodedPage, EncodedQuery, Selection};
 use crate::caller::Caller;
 use crate::error::AgentError;
@@ -46,6 +47,12 @@ impl EncodedAgents {
         let reply = self.0.command(id, module, command, (caller, None))?;
         self.0.carry_out_effects();
         Ok(reply)
+    }
+
+    pub fn atomically(&mut self, calls: Vec<BatchCall>) -> Result<Vec<Vec<u8>>, AgentError> {
+        let results = self.0.atomically(calls)?;
+        self.0.carry_out_effects();
+        Ok(results)
     }
 
     pub fn query(&self, id: &AgentId, query: Vec<u8>, caller: &Caller) -> Result<Vec<u8>, AgentError> {
@@ -122,7 +129,7 @@ impl EncodedAgents {
         outgoing.collect()
     }
 
-    fn module(&self, id: &AgentId) -> &'static dyn Module {
+    pub fn module(&self, id: &AgentId) -> &'static dyn Module {
         self.0.module(id).unwrap_or_else(|| panic!("the module {:?} is not in this test: add it", id.module()))
     }
 }

@@ -2,13 +2,14 @@
 //! a cluster, but has no Raft log.
 
 pub(super) mod calls;
+mod transactions;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_kv::{Basis, Decided, Deciding, KeyedValue, Next};
+use raft_kv::{Basis, Decided, Deciding, KeyedValue, Next, step};
 use rafted_value::{Context, LogTime, Table};
 
 use self::calls::Calls;
@@ -26,12 +27,13 @@ use crate::id::AgentId;
 use crate::state_machine::indexing::values_of;
 use crate::state_machine::local_state::InUse;
 use crate::state_machine::registry::{RegisterError, Registry};
-use crate::stored::command::{Call, Command};
+use crate::stored::command::{AtomicParts, Call, Command};
 use crate::stored::effects::FollowUps;
 use crate::stored::effects::outbox::{EffectId, OutboxEpoch, PendingEffect, check_hops};
 use crate::stored::listeners::feed::{Position, Told};
 use crate::stored::message::{
-    AgentAnswer, AgentCell, AgentQuery, AgentReply, Origin, Refusal, Settlement, SlotGrant, UserCommand, UserQuery,
+    AgentAnswer, AgentCell, AgentQuery, AgentReply, NO_RESERVATION, Origin, Refusal, Settlement, SlotGrant,
+    UserCommand, UserQuery,
 };
 use crate::stored::state::StoredState;
 
@@ -44,7 +46,7 @@ pub(super) const INCARNATION: u64 = 1;
 
 /// The slot (the permission to create an agent in a quota) that each new agent gets. One constant is enough, because
 /// quotas have no limits in a test.
-const SLOT: SlotGrant = SlotGrant { reservation: 1, use_by: u64::MAX };
+const SLOT: SlotGrant = SlotGrant { reservation: NO_RESERVATION, use_by: u64::MAX };
 
 /// The term of the only leader, which never changes.
 const TERM: u64 = 1;
@@ -282,23 +284,30 @@ impl TestShard {
         let origin = effect.map(|(_, effect)| Origin { hops: effect.hops, use_by: u64::MAX });
         let FollowUps { then, or_else } =
             effect.map(|(_, effect)| effect.kind.follow_ups().clone()).unwrap_or_default();
-        let tick_millis = u64::try_from(self.tick_interval.as_millis()).unwrap_or(u64::MAX);
-        let command =
-            UserCommand { incarnation: INCARNATION, version, tick_millis, grant: Some(SLOT), origin, command };
+        let command = self.user_command(version, command, origin);
         let sender = if let Caller::Agent(sender) = &caller { sender.module() } else { "" };
         let sender = self.modules.get(sender).and_then(|registry| registry.module(sender));
         let is_kept = sender.is_some_and(|module| module.properties().keeps_refused_effects);
         let if_exists = effect.is_some_and(|(_, effect)| effect.kind.requires_target());
         let instance = effect.and_then(|(_, effect)| effect.kind.sent_instance());
         let is_callback = instance.is_some() && then.is_none();
-        let call = Call { then, instance, if_exists, ..Call::new(caller.clone(), command) };
+        let timer = effect.and_then(|(_, effect)| effect.kind.timer_call().cloned());
+        let atomic = timer.is_some().then(|| Box::new(AtomicParts { timer, ..AtomicParts::default() }));
+        let call = Call { then, instance, if_exists, atomic, ..Call::new(caller.clone(), command) };
         let reply = self.run(id.as_stored(), Command::Call(call))?;
+        let failed_call = if let AgentReply::CallFailed(call) = &reply { Some(self.call_error(call)) } else { None };
         if let (Caller::Agent(agent), Some((effect, _)), Some(or_else), true) =
             (&caller, effect, or_else, reply.is_rejection())
         {
-            let failure = match reply {
-                AgentReply::Declined(reply) => Failure::Refused(reply),
-                reply => replied(id, module, reply).map_or_else(|error| Failure::of(&error), Failure::Refused),
+            let (module, failure) = match (reply, failed_call) {
+                (_, Some(AgentError::CallRefused(ref call))) if let Some(reply) = call.refusal() => {
+                    (self.module(&call.agent).unwrap_or(module), Failure::Refused(reply.to_vec()))
+                }
+                (_, Some(error)) => (module, Failure::of(&error)),
+                (AgentReply::Declined(reply), _) => (module, Failure::Refused(reply)),
+                (reply, _) => {
+                    (module, replied(id, module, reply).map_or_else(|error| Failure::of(&error), Failure::Refused))
+                }
             };
             let completed = sender.and_then(|sender| sender.with_reason(&or_else, module, failure));
             let or_else = Command::OrElse { effect, completed };
@@ -308,6 +317,7 @@ impl TestShard {
             }
             return self.run(agent.as_stored(), or_else).map(|_| Vec::new());
         }
+        failed_call.map_or(Ok(()), Err)?;
         match reply {
             AgentReply::Refused(Refusal::NotFound) if if_exists => Ok(Vec::new()),
             AgentReply::Refused(Refusal::NotFound) if is_callback => Err(AgentError::AgentFailed {
@@ -423,21 +433,15 @@ impl TestShard {
         self.command(&target, to, command, (Caller::Agent(sender), Some((id, effect)))).map(drop)
     }
 
-    /// Runs a command in the same two steps as a shard: the leader decides the outcome, and then a replica applies it.
+    fn user_command(&self, version: u32, command: Vec<u8>, origin: Option<Origin>) -> UserCommand {
+        let tick_millis = u64::try_from(self.tick_interval.as_millis()).unwrap_or(u64::MAX);
+        UserCommand { incarnation: INCARNATION, version, tick_millis, grant: Some(SLOT), origin, command }
+    }
+
+    /// Runs a command with its atomic calls.
     fn run(&mut self, key: &str, command: Command) -> Result<AgentReply, AgentError> {
-        self.index += 1;
-        let (context, agent) = (self.context(key), self.agents.get(key));
-        let decided = self.deciding(key, |deciding| AgentCell::decide(deciding, key, command.clone().into()));
-        let command = match decided {
-            Decided::Command { command, .. } => command,
-            Decided::Elsewhere(text) => {
-                return Err(AgentError::from_code(&text).unwrap_or(AgentError::not_happened(text)));
-            }
-            _ => command.into(),
-        };
-        let outcome = AgentCell::command_in(&context, agent, key, command);
-        self.put(key, outcome.next);
-        Ok(outcome.reply)
+        let ended = self.transact(vec![step(key, command.into())], false)?;
+        Ok(ended.map_or_else(|(_, reply)| reply, |mut replies| replies.remove(0)))
     }
 
     /// Fires the agent's timer. Depending on the timer, this runs the timeout handler, or deletes the agent because it
@@ -446,7 +450,7 @@ impl TestShard {
     fn time_out(&mut self, key: &str) {
         self.index += 1;
         let (context, Some(agent)) = (self.context(key), self.agents.get(key)) else { return };
-        let next = match self.deciding(key, |deciding| AgentCell::decide_timeout(deciding, key)) {
+        let next = match AgentCell::decide_timeout(&self.deciding(key, &Cell::new(false)), key) {
             Decided::Command { command, .. } => AgentCell::command_in(&context, Some(agent), key, command).next,
             _ => AgentCell::timeout(&context, agent, key).next,
         };
@@ -459,14 +463,13 @@ impl TestShard {
         self.put(key, next);
     }
 
-    fn deciding<T>(&self, key: &str, decide: impl FnOnce(&Deciding<'_, AgentCell>) -> T) -> T {
+    fn deciding<'a>(&'a self, key: &str, hands_over: &'a Cell<bool>) -> Deciding<'a, AgentCell> {
         let basis = Basis::Known { value: self.agents.get(key), is_settled: true };
-        let hands_over = Cell::new(false);
-        let mut deciding = Deciding::new(basis, self.context(key), &hands_over);
+        let mut deciding = Deciding::new(basis, self.context(key), hands_over);
         // In a cluster, each new state of an agent gets a random number as its id. Use `index` instead, which is also
         // unique.
         deciding.random = self.index;
-        decide(&deciding)
+        deciding
     }
 
     /// The context in which a command for this agent runs.

@@ -69,7 +69,8 @@ impl Chunk {
             let item = CommandItem {
                 module: parsed.agent.module().to_owned(),
                 key: parsed.agent.key().to_owned(),
-                command: parsed.command.to_owned(),
+                command: Some(parsed.command.to_owned()),
+                query: None,
                 idempotency_key: parsed.idempotency_key.or_else(|| Some(format!("{}:{line}", progress.name))),
                 idempotency_keep_ms: keep.as_millis().try_into().ok(),
                 // A line's own key must still be usable once the cause of a refusal is corrected. Any other line is

@@ -2,6 +2,7 @@
 //! tenant, and a *module* is an agent type.
 
 mod batch;
+pub(in crate::node) mod atomic;
 pub(super) mod effects;
 pub(super) mod erasure;
 pub(super) mod history;

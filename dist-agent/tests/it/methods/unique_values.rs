@@ -45,35 +45,19 @@ mod user {
     #[derive(Default)]
     pub struct User {
         email: Option<String>,
-        wanted: Option<String>,
     }
 
     impl User {
-        pub fn change_email(&mut self, cx: &mut Context<Self>, address: String) -> Result<(), String> {
-            let None = self.wanted else { return Err("another change is pending".into()) };
-            let key = self.wanted.insert(address.trim().to_lowercase());
-            cx.to::<Email>(key).claim(cx.id().key().into()).then(|me| me.claimed()).or_else(|me| me.refused());
-            Ok(())
-        }
-
-        #[internal]
-        pub fn claimed(&mut self, cx: &mut Context<Self>) {
-            let Some(new) = self.wanted.take() else { return };
-            if let Some(old) = self.email.replace(new.clone()).filter(|old| *old != new) {
-                cx.to::<Email>(&old).release(cx.id().key().into());
+        pub fn change_email(&mut self, cx: &mut Context<Self>, address: String) {
+            let new = address.trim().to_lowercase();
+            if let Some(old) = self.email.replace(new.clone()) {
+                cx.to::<Email>(&old).release(cx.id().key().into()).atomic();
             }
-        }
-
-        #[internal]
-        pub fn refused(&mut self) {
-            self.wanted = None;
+            cx.to::<Email>(&new).claim(cx.id().key().into()).atomic();
         }
 
         pub fn email(&self) -> Option<String> {
             self.email.clone()
-        }
-        pub fn is_changing(&self) -> bool {
-            self.wanted.is_some()
         }
     }
 }
@@ -87,15 +71,13 @@ fn modules() -> Registry {
     modules
 }
 
-async fn change(agents: &Agents, user: &str, address: &str) -> Result<(), String> {
-    agents.get::<User>("default", user).unwrap().change_email(address.to_owned()).timeout(TIMEOUT).await.unwrap()
+async fn change(agents: &Agents, user: &str, address: &str) -> Result<(), ErrorCode> {
+    let user = agents.get::<User>("default", user).unwrap();
+    user.change_email(address.to_owned()).timeout(TIMEOUT).await.map_err(|error| error.code())
 }
 
-/// Waits until the user's change has ended, and returns the address.
 async fn address_of(agents: &Agents, user: &str) -> Option<String> {
-    let user = agents.get::<User>("default", user).unwrap();
-    eventually("the change ends", Ok(false), async || user.is_changing().await).await;
-    user.email().timeout(TIMEOUT).await.unwrap()
+    agents.get::<User>("default", user).unwrap().email().timeout(TIMEOUT).optional().await.unwrap().flatten()
 }
 
 async fn wait_for_owner(agents: &Agents, address: &str, owner: Option<&str>) {
@@ -117,16 +99,6 @@ fn the_manual_shows_the_tested_code() {
     assert_eq!(recipe(section, "fn main"), recipe(include_str!("unique_values.rs"), "const TIMEOUT"));
 }
 
-#[test]
-fn a_user_makes_one_change_at_a_time() {
-    // Without `Email`, the claim gets no answer.
-    let agents = dist_agent::testing::TestAgents::new().with::<User>();
-    let ann = agents.get::<User>("default", "ann");
-    assert_eq!(ann.change_email("a@x".into()), Ok(Ok(())));
-    assert_eq!(ann.change_email("b@x".into()), Ok(Err("another change is pending".into())));
-    assert_eq!((agents.take_effects().len(), ann.email()), (1, Ok(None)));
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_user_can_return_to_an_earlier_address() {
     let site = Site::new(1, 2);
@@ -137,8 +109,8 @@ async fn a_user_can_return_to_an_earlier_address() {
         assert_eq!(address_of(agents, "ann").await.as_deref(), Some(address));
     }
     wait_for_owner(agents, "b@x", None).await;
-    for address in ["b@x", " A@x"] {
-        change(agents, "bob", address).await.unwrap();
+    for (address, result) in [("b@x", Ok(())), (" A@x", Err(ErrorCode::Refused))] {
+        assert_eq!(change(agents, "bob", address).await, result);
         assert_eq!(address_of(agents, "bob").await.as_deref(), Some("b@x"));
     }
     wait_for_owner(agents, "a@x", Some("ann")).await;
@@ -161,16 +133,18 @@ async fn one_of_a_hundred_users_wins_an_address_while_nodes_crash() {
         let leads = |node: &Node| node.kv.fleet().led_groups().iter().any(|led| *led.name == *group);
 
         let mut changes: FuturesUnordered<_> = users.iter().map(|user| change(&client, user, &address)).collect();
+        let mut all = Vec::new();
         for _ in 0..acknowledged {
-            assert_eq!(changes.next().await, Some(Ok(())));
+            all.extend(changes.next().await);
         }
         eventually("the shard has a leader", true, async || nodes.iter().any(leads)).await;
         let leader = nodes.iter().position(leads).unwrap();
         let ((), replies) = join(nodes.remove(leader).crash(), changes.collect::<Vec<_>>()).await;
-        assert_eq!(replies, vec![Ok(()); USERS - acknowledged]);
+        all.extend(replies);
+        all.retain(|reply| *reply != Err(ErrorCode::Refused));
+        assert_eq!(all, [Ok(())]);
         nodes.insert(leader, site.start(leader, modules()).await.unwrap());
 
-        // Wait for one user at a time, because 100 polling loops would cost much more than the race.
         let mut winners = Vec::new();
         for user in &users {
             if address_of(&client, user).await.as_ref() == Some(&address) {

@@ -73,18 +73,16 @@ fn lists_and_timers_are_restored_kept_and_replaced() {
 fn a_list_that_takes_writes_is_saved_as_of_one_moment() {
     let ((cluster, file), other) = (start_with_large_list("a"), Cluster::start(1, true, &[]));
     let (client, other) = (cluster.client(0), other.client(0));
-    for flag in [" --no-pause", ""] {
-        std::thread::scope(|scope| {
-            let saving = scope.spawn(|| expect_ctl(client, &format!("backup {file}{flag}"), (0, "1 agents")));
-            while !saving.is_finished() {
-                append_large(client, "large", "b");
-            }
-        });
-        expect_ctl(other, &format!("restore --replace {file}"), (0, "1 agents are restored"));
-        let numbers = Vec::from_iter(rows(other, "large", "").iter().map(|row| row["key"].as_u64().unwrap()));
-        let next = reply(other, "list/large", &json!({"append": {"value": 1}})).as_u64().unwrap();
-        assert_eq!(numbers, Vec::from_iter(next - LARGE_ROWS as u64..next));
-    }
+    std::thread::scope(|scope| {
+        let saving = scope.spawn(|| expect_ctl(client, &format!("backup {file}"), (0, "1 agents")));
+        while !saving.is_finished() {
+            append_large(client, "large", "b");
+        }
+    });
+    expect_ctl(other, &format!("restore --replace {file}"), (0, "1 agents are restored"));
+    let numbers = Vec::from_iter(rows(other, "large", "").iter().map(|row| row["key"].as_u64().unwrap()));
+    let next = reply(other, "list/large", &json!({"append": {"value": 1}})).as_u64().unwrap();
+    assert_eq!(numbers, Vec::from_iter(next - LARGE_ROWS as u64..next));
 }
 
 #[test]

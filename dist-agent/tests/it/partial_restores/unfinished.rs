@@ -140,7 +140,7 @@ fn a_new_cluster_blocks_its_clients_through_restarts_until_its_restore_has_ended
 fn an_agent_that_cannot_be_restored_keeps_clients_and_timers_waiting() {
     let (old, file) = saved();
     old.client(0).command("schedule/s", r#"{"set": {"name": "t", "every_ms": 1000}}"#).expect(200);
-    succeed(old.client(0), &format!("backup {file} --no-pause"));
+    succeed(old.client(0), &format!("backup {file}"));
     let mut blocks = crate::support::read_backup(&file);
     let lost = Block::Agents { version: CELL_VERSIONS[0], agents: vec![("q/counter/lost".into(), Vec::new())] };
     blocks.insert(blocks.len() - 1, lost);

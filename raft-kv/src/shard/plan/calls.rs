@@ -103,9 +103,9 @@ impl<K: KeyedValue> Calls<K> {
         }
     }
 
-    /// Whether a call for this command keeps the key busy.
-    pub(crate) fn is_busy_with(&self, key: &str, id: u128) -> bool {
-        self.0.iter().any(|busy| *busy.key == *key && busy.id == id)
+    /// Frees the key of a slow call whose result no command can use.
+    pub(crate) fn discard(&mut self, call: Call<'_>) {
+        self.0.retain(|busy| (&*busy.key, busy.id, busy.round) != (call.key, call.id, call.round));
     }
 
     /// Whether a late result is waiting for the key.

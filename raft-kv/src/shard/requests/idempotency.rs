@@ -489,7 +489,7 @@ impl KeptReply {
     }
 
     /// Returns the reply to a retry.
-    pub(super) fn repeat<K: KeyedValue>(self) -> ShardReply<K::Reply> {
+    pub(crate) fn repeat<K: KeyedValue>(self) -> ShardReply<K::Reply> {
         match self {
             Self::PreconditionFailed { version } => ShardReply::Refused(Refused::PreconditionFailed { version }),
             Self::Gone => ShardReply::Refused(Refused::AlreadyDone),

@@ -216,6 +216,11 @@ impl<'a> SavedReply<'a> {
         all
     }
 
+    /// Whether `bytes` is no single reply, but has those of a transaction's steps, which may belong to other keys.
+    pub fn is_of_steps(&self) -> bool {
+        self.bytes.ends_with(crate::shard::transaction_messages::LIST_MARK)
+    }
+
     /// Returns the hash of the key.
     pub fn key_hash(&self) -> KeyHash {
         hash_of(self.entry)

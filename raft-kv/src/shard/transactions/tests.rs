@@ -4,8 +4,12 @@ use rafted_value::{LogTime, Value as _, encode, encode_to_vec};
 
 use super::*;
 use crate::hash::HashRange;
+use crate::keyed_value::{KeyOutcome, KeyResult, NextBytes};
+use crate::shard::Shard;
 use crate::shard::locks::Overdue;
-use crate::shard::transaction_messages::{Attempt, Read, WaitsFor};
+use crate::shard::message::Once;
+use crate::shard::requests;
+use crate::shard::transaction_messages::{Attempt, HopStep, Read, WaitsFor};
 use crate::shard::{
     Commits, Cursor, Doubts, Frozen, KeyRemains, Precondition, Run, ShardAnswer, ShardId, ShardQuery, Step, StepTaken,
     Ticked, Transfer,
@@ -53,18 +57,14 @@ fn name() -> Once {
 
 /// Returns a hop that sets each key to the attempt's id.
 fn hop(id: u128, held: &[&str], keys: &[&str]) -> Hop<u64> {
-    let step = |(key, place): (&&str, u32)| HopStep {
-        place,
-        key: key.to_string(),
-        precondition: Precondition::None,
-        command: id as u64,
-    };
+    let step = |(key, place): (&&str, u32)| HopStep::new(place, key.to_string(), Precondition::None, id as u64);
     let (held, steps) = (Vec::from_iter(held.iter().map(|key| key.to_string())), keys.iter().zip(held.len() as u32..));
-    Hop { attempt: attempt(id), once: Some(name()), held, kept: Some(Vec::new()), steps: steps.map(step).collect() }
+    Hop { held, ..Hop::first(attempt(id), Some(name()), false, steps.map(step).collect()) }
 }
 
 fn unlock(id: u128, keys: &[&str], commits: bool) -> Unlock {
-    let receipt = Some(Receipt { once: name(), is_failure: !commits, bytes: Vec::new() });
+    let receipt =
+        Some(Receipt { once: name(), outcome: KeptOutcome::List { is_failure: !commits, bytes: Vec::new() } });
     Unlock { attempt: id, keys: keys.iter().map(|key| key.to_string()).collect(), commits, receipt }
 }
 
@@ -90,12 +90,13 @@ impl Replica {
 
     /// Returns the leader's result for the first `count` steps of a hop.
     fn decide(&self, hop: &Hop<u64>, count: usize) -> Vec<u8> {
-        let steps = hop.steps.iter().take(count).zip(0..).map(|(HopStep { key, command, .. }, at)| {
+        let steps = hop.steps.iter().take(count).zip(0..).map(|(HopStep { key, command, place, .. }, at): (_, u32)| {
             let (next, reply) = (encode_to_vec(&Number(*command)).unwrap(), encode_to_vec(command).unwrap());
             let outcome = Ok(KeyOutcome { next: NextBytes::Set(next), reply, load: 1, ran: true });
             let basis = self.0.keys().record(key).map(|record| record.version);
             let version = self.0.next_version(self.context().log_time()) + u64::from(at);
-            StepResult { at, result: KeyResult { key: key.clone(), basis, version, outcome }, command: Vec::new() }
+            let result = Some(KeyResult { key: key.clone(), basis, version, outcome });
+            StepResult { place: *place, is_added: false, key: key.clone(), result, command: Vec::new() }
         });
         encoded(&HopResult::Ran { steps: steps.collect(), has_failed: false })
     }
@@ -115,7 +116,10 @@ impl Replica {
     }
 
     fn lock(&mut self, id: u128, keys: &[&str]) {
-        assert!(matches!(self.run(hop(id, &[], &[keys, &["anchor"]].concat()), keys.len()), Some(HopEnd::Locked(_))));
+        assert!(matches!(
+            self.run(hop(id, &[], &[keys, &["anchor"]].concat()), keys.len()),
+            Some(HopEnd::Locked { .. })
+        ));
     }
 
     fn settle(&mut self, settle: Settle) -> Settled {
@@ -128,7 +132,8 @@ impl Replica {
     }
 
     fn remembers(&mut self, root: &str) -> bool {
-        Transacting { context: &self.context(), shard: &mut self.0 }.admit(root, &name()).is_err()
+        let context = self.context();
+        Transacting { shard: &mut self.0, context: &context }.admit(root, &name()).is_err()
     }
 
     fn copy_round(&mut self, target: &mut Self, round: u32, chunk: &mut u32) {
@@ -167,9 +172,10 @@ fn a_salvage_loses_only_the_key_whose_result_it_cannot_store() {
     shard.lock(2, &["open"]);
     anchor.run(hop(1, &["root", "next"], &["anchor"]), 1).unwrap();
     let (context, locks) = (shard.context(), Locks::of(&shard.0.rows));
-    let (lock, mut postponed) = (locks.get("next").unwrap(), locks.postponed("next").unwrap());
-    postponed.result.outcome.as_mut().unwrap().next = NextBytes::Set(encode_to_vec(&Number(13)).unwrap());
-    Transacting { shard: &mut shard.0, context: &context }.write(&Lock::row("next"), Some(&lock.to_bytes(&postponed)));
+    let (lock, mut postponed) = (locks.get("next").unwrap(), locks.postponed("next"));
+    let result = postponed[0].result.as_mut().unwrap();
+    result.outcome.as_mut().unwrap().next = NextBytes::Set(encode_to_vec(&Number(13)).unwrap());
+    Transacting { shard: &mut shard.0, context: &context }.write(&Lock::row("next"), Some(&lock.to_bytes(postponed)));
 
     let (mut commits, mut doubts) = (Commits::default(), Doubts::default());
     commits.add(&anchor.0);
@@ -303,11 +309,11 @@ fn the_stored_forms_of_transactions_are_unchanged() {
     stored.extend(Locks::of(&shard.0.rows).0.rows().map(|(row, value)| [&row[..], &value[..]].concat()));
     let lines = stored.iter().map(|bytes| format!("{} bytes, {:016x}\n", bytes.len(), crate::fingerprint(bytes)));
     expect_test::expect![[r#"
-        480 bytes, 766cfe4bfdafaee5
-        112 bytes, bd39bf2d0bf73160
-        352 bytes, c2f8edbaeec4cfd4
-        205 bytes, 6f7791dc91947f20
-        309 bytes, 6b01bc6c40621375
+        512 bytes, 2de28ecc92875909
+        128 bytes, 4b7a2af0073efe36
+        368 bytes, f5e188969e4ea5a5
+        253 bytes, 0e66f43c76e1434c
+        341 bytes, 1ee5037f0f70a997
     "#]]
     .assert_eq(&String::from_iter(lines));
 }

@@ -16,11 +16,11 @@ use testkit::Random;
 use testkit::faults::{Fault, Faults, Nodes};
 use testkit::fleet::World;
 use testkit::machines::Machines;
+use testkit::serializable::{Learned, Operation, check};
 use testkit::wait::Wait;
 use tokio::time::{Instant, sleep};
 
 use super::account::{Account, Command, Seen, TooLittle, shards};
-use super::checker::{Learned, Operation, check};
 
 const PATIENT: Wait = Wait { timeout: Duration::from_secs(180), interval: Duration::from_millis(100) };
 const SEGMENT_BYTES: u64 = 5 << 20;

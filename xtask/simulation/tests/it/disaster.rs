@@ -22,7 +22,7 @@ use dist_agent_backup::file::{BackupFile, SILENT};
 use dist_agent_backup::nodes::{Reply, Request};
 use dist_agent_backup::repository::Name;
 use dist_agent_backup::restore::{self, Ending, Options};
-use dist_agent_backup::saving::{self, Wanted};
+use dist_agent_backup::saving;
 use dist_agent_backup::serving::{Node, letters, restores};
 use dist_agent_backup::value_page::ValuePage;
 use futures_util::FutureExt as _;
@@ -307,8 +307,7 @@ async fn take_points(requests: &mut Requests<'_>, repository: &Repository, netwo
 async fn save_file(requests: &mut Requests<'_>, repository: &Repository) -> Survivor {
     let save = |link: &Link| {
         let mut file = tempfile::NamedTempFile::new().unwrap();
-        let wanted = Wanted { without: &[], pauses: true };
-        saving::write_file(link, (Path::new("file"), &mut file), wanted, &mut |_, _| ()).map(|_| file.into_temp_path())
+        saving::write_file(link, (Path::new("file"), &mut file), &[], &mut |_, _| ()).map(|_| file.into_temp_path())
     };
     let cluster = requests.cluster;
     let attempt = async || {

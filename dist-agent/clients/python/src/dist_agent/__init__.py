@@ -28,6 +28,7 @@ from ._user_tokens import Grant, sign_token
 if TYPE_CHECKING:
     from ._async import AsyncAgent, AsyncClient, AsyncKeyspace
     from ._async_budget import AsyncBudget, AsyncHold
+    from ._atomic import Query
     from ._batch import Command
     from ._budget import Budget, Hold
     from ._listener import AsyncListener, Listener
@@ -85,6 +86,7 @@ __all__ = [
     "Notify",
     "OpenHold",
     "PreconditionFailed",
+    "Query",
     "Refused",
     "ReplyLost",
     "RowChange",

@@ -25,6 +25,7 @@ class AsyncClient(AsyncSender):
     put_quota = awaited(Client.put_quota)
     put_keyspace = awaited(Client.put_keyspace)
     commands = awaited(Client.commands)
+    atomically = awaited(Client.atomically)
     call_all = awaited(Client.call_all)
     query_all = iterated(Client.query_all)
     find = iterated(Client.find)

@@ -151,6 +151,8 @@ class Problem:
     """Whether the code is `refused`, but the response lacks the method's error."""
     is_remembered: bool = False
     """Whether the idempotency key has remembered this refusal or failure."""
+    agent: str | None = None
+    """The agent at which a transaction has failed."""
 
 
 Step = Send | Answer | Problem
@@ -200,6 +202,8 @@ def classify(got: Answer | Lost) -> tuple[Problem, Next]:
             return problem(Kind.UNKNOWN), Next.SETTLED
         case 412, _:
             return problem(Kind.REFUSED), Next.SETTLED
+        case _, "agent_not_found" | "already_exists" | "invalid_request":
+            return _with_refusal(problem(Kind.REFUSED), got), Next.NOWHERE
         case _:
             return problem(Kind.REFUSED), Next.NOWHERE
 
@@ -208,7 +212,8 @@ def _with_refusal(problem: Problem, answer: Answer) -> Problem:
     """Adds the details of a node's response to a command that the agent has refused, or at which it has failed."""
     error = from_json(answer.body)
     is_lost = problem.code == "refused" and "refusal" not in error
-    return replace(problem, refusal=error.get("refusal"), is_refusal_lost=is_lost, is_remembered="remembered" in error)
+    problem = replace(problem, agent=error.get("agent"), is_remembered="remembered" in error)
+    return replace(problem, refusal=error.get("refusal"), is_refusal_lost=is_lost)
 
 
 def _read_error(answer: Answer) -> tuple[str, str, float | None]:

@@ -59,13 +59,15 @@ class Refused(DistAgentError):
     none from before an agent has forgotten its past."""
     is_remembered: bool = False
     """Whether the idempotency key has remembered this error from an earlier attempt."""
+    agent: str | None = None
+    """If a call of a transaction has failed, its agent as `QUOTA/MODULE/KEY`. No agent has changed then."""
 
     def __init__(self, problem: Problem | _Report) -> None:
         super().__init__(problem)
         self.refusal = None
         if isinstance(problem, Problem):
             self.refusal, self.is_refusal_lost = problem.refusal, problem.is_refusal_lost
-            self.is_remembered = problem.is_remembered
+            self.is_remembered, self.agent = problem.is_remembered, problem.agent
 
 
 class NotFound(Refused):
@@ -167,7 +169,7 @@ class MethodRefusal(Refusal, Refused):
     """A method's `Refusal` in a client. Handlers for the client's errors catch it, too."""
 
     def __init__(self, error: Refused) -> None:
-        Refused.__init__(self, Problem(Kind.REFUSED, error.code, error.message, error.status))
+        Refused.__init__(self, Problem(Kind.REFUSED, error.code, error.message, error.status, agent=error.agent))
         self.value = self.refusal = error.refusal
         self.is_refusal_lost, self.is_remembered = error.is_refusal_lost, error.is_remembered
 

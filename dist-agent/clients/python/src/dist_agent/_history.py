@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
@@ -81,6 +82,8 @@ class Change:
     """The number of further such rows."""
     missing: list[str]
     """Sentences that say which values are not shown, and why."""
+    together: Sequence[str] = ()
+    """Up to 16 agents that have changed in the same transaction, each as `QUOTA/MODULE/KEY`."""
 
 
 @dataclass(frozen=True)
@@ -118,6 +121,7 @@ def _change(found: dict[str, Any]) -> Change:
         cause=found["cause"],
         to=_time(found.get("to")),
         caller=found.get("caller"),
+        together=found.get("together", []),
         method=found.get("method"),
         command=found.get("command"),
         reply=found.get("reply"),

@@ -235,6 +235,15 @@ def commands(path: str, body: bytes) -> Request[Any]:
     return Request("POST", path, _member("results"), body, _JSON)
 
 
+def atomically(path: str, body: bytes, changes: bool, key: str | None, keep: float | None) -> Request[list[Any]]:
+    """Builds the request of an atomic batch."""
+
+    def read(answer: Answer) -> list[Any]:
+        return [result["reply"] for result in from_json(answer.body)["results"]]
+
+    return _with_key(Request("POST", path, read, body, _JSON, changes=changes), key, keep)
+
+
 def end(path: str, force: bool, key: str | None, keep: float | None) -> Request[bool]:
     """Builds the request that ends an agent. Its result is whether the agent existed."""
     target = f"{path}?force=true" if force else path

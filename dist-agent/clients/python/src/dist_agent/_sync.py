@@ -7,7 +7,9 @@ from functools import cache
 from types import EllipsisType, TracebackType
 from typing import Any, Concatenate, Literal, ParamSpec, Self, TypeVar, Unpack
 
+from . import _atomic
 from . import _requests as requests
+from ._atomic import Query
 from ._batch import Command, request_of
 from ._budget import Budget
 from ._classes import call_of, name_of, search_of
@@ -93,6 +95,23 @@ class Client(Sender):
         request has up to 1,000 commands, and `timeout` applies to each request with its retries.
         """
         return self._run_batch(quota, [request_of(quota, command) for command in commands], timeout)
+
+    def atomically(
+        self,
+        quota: str,
+        items: Iterable[Command | Query | tuple[str | type, str, Any]],
+        *,
+        key: str | None = None,
+        keep: float | None = None,
+        timeout: float | None = None,
+    ) -> list[Any]:
+        """Runs up to 128 commands and queries as one transaction, and returns their results in the given order. Give a
+        command as a tuple `(module, key, command)`, and a query as a `Query`. The queries see one moment.
+
+        If an item is refused or fails, no agent changes, and this raises its error. The error's `agent` names that
+        item's agent. `key` and `keep` work as in `Agent.command`, and apply to the whole batch.
+        """
+        return self._run(_atomic.request_of(quota, items, key, keep), timeout)
 
     def call_all(
         self,

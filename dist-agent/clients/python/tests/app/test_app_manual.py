@@ -89,11 +89,14 @@ north.call(Door.enter)
 assert (next(seen), wait_until_open(north)) == ("1 guests", 1)
 """,
     "searching.md": """
+import contextlib
 with dist_agent.app.TestAgents(Email, User) as agents:
     ann, bob = (agents.get(User, "acme", name) for name in ("ann", "bob"))
-    for user, wanted, result in [(ann, "A@x", "a@x"), (bob, "a@x", None), (ann, "b@x", "b@x"), (bob, "a@x", "a@x")]:
-        user.change_email(wanted)
-        assert (user.email(), user.is_changing()) == (result, False)
+    bob.change_email("c@x")
+    for user, wanted, result in [(ann, "A@x", "a@x"), (bob, "a@x", "c@x"), (ann, "b@x", "b@x"), (bob, "a@x", "a@x")]:
+        with contextlib.suppress(dist_agent.app.Refusal):
+            user.change_email(wanted)
+        assert user.email() == result
     assert agents.get(Email, "acme", "a@x").owner() == "bob"
 """,
     "sinks.md": """
@@ -118,6 +121,9 @@ with dist_agent.app.TestAgents(Trial, Report) as agents:
     report.plan()
     agents.advance(days=40)
     assert (agents.take_deliveries("mail"), report.days) == ([b"a tip"] * 4, 40)
+""",
+    "transactions.md": """
+assert (ann, bob) == (70, 30)
 """,
     "versions.md": """
 class Former(Agent, name="ticket"):

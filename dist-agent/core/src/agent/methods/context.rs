@@ -163,7 +163,8 @@ impl<'a, A: Agent> Context<'a, A> {
     }
 
     /// Calls an agent of the same tenant: `cx.to::<Account>("bob").credit(5)`. The call runs once, after this method is
-    /// committed. Calls to the same agent run in order. The call returns a [`Sent`], which can ask for an answer.
+    /// committed. Calls to the same agent run in order. The call returns a [`Sent`], which can ask for an answer,
+    /// or make the call [commit together](Sent::atomic) with this method.
     #[must_use = "call a method of the agent"]
     pub fn to<B: Methods>(&mut self, key: &str) -> B::Handle<ToAgent<'a, A>> {
         self.to_in::<B>(self.id.quota(), key)
@@ -322,9 +323,9 @@ pub enum Times {
 }
 
 impl<A: Agent> TakesCommands<A> for ToTimer<'_, A> {
-    type Output<R: 'static, T, E, F> = ();
+    type Output<R: 'static, T: 'static, E: 'static, F> = ();
 
-    fn take<R: 'static, T, E, F>(&self, command: A::Command, _: fn(A::Reply) -> Option<R>) {
+    fn take<R: 'static, T: 'static, E: 'static, F>(&self, command: A::Command, _: fn(A::Reply) -> Option<R>) {
         let (command, mut actions) = (encoded::<A>(&command), self.timer.actions.borrow_mut());
         let Timer { ref name, now, is_declared, .. } = self.timer;
         let stored = actions.set_timer((name.as_str(), is_declared), &self.times, command, now);
@@ -340,9 +341,13 @@ pub struct ToAgent<'a, A> {
 }
 
 impl<'a, A, B: Agent> TakesCommands<B> for ToAgent<'a, A> {
-    type Output<R: 'static, T, E, F> = Sent<'a, A, T, E>;
+    type Output<R: 'static, T: 'static, E: 'static, F> = Sent<'a, A, T, E>;
 
-    fn take<R: 'static, T, E, F>(&self, command: B::Command, _: fn(B::Reply) -> Option<R>) -> Sent<'a, A, T, E> {
+    fn take<R: 'static, T: 'static, E: 'static, F>(
+        &self,
+        command: B::Command,
+        _: fn(B::Reply) -> Option<R>,
+    ) -> Sent<'a, A, T, E> {
         Sent::new(self.actions, Effect(Ok(EffectKind::to(&self.target, encoded::<B>(&command)))))
     }
 }
@@ -365,6 +370,19 @@ impl<'a, A, T, E> Sent<'a, A, T, E> {
         let effects = &mut actions.borrow_mut().effects;
         effects.push(effect);
         Self { actions, index: effects.len() - 1, types: PhantomData }
+    }
+
+    /// Makes this method and the call commit together, or not at all: `cx.to::<Wallet>(user).debit(total).atomic()`.
+    ///
+    /// The call runs after this method has returned, and may make atomic calls itself. If any of them fails, no agent
+    /// changes, and this method's caller gets the first failure. A refusal with this method's error type becomes its
+    /// `Err`. Any other failure is [`AgentError::CallRefused`](crate::AgentError::CallRefused).
+    ///
+    /// `then` runs after the commit. The call cannot have `or_else`, and cannot reach another tenant. A transaction has
+    /// at most 128 calls. **Call the busiest agent last**, because the others may be locked for a few milliseconds.
+    pub fn atomic(self) -> Self {
+        self.actions.borrow_mut().effects[self.index].make_atomic();
+        self
     }
 
     /// Limits the call to an agent that exists, so that it cannot bring back an erased one; see [`Effect::if_exists`].

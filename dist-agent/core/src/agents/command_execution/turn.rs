@@ -73,7 +73,7 @@ impl UntypedAgents<'_> {
         let mut execution = CommandExecution::new(&self.agents.inner, agent, command, key, timeout).sent_by(caller);
         (execution.pacing, execution.if_exists) = (if is_bulk { Pacing::Bulk } else { Pacing::Ordinary }, if_exists);
         let reply = execution.run().await;
-        let CommandExecution { is_refusal, is_repeated, pacing, .. } = execution;
+        let CommandExecution { replied: super::Replied { is_refusal, is_repeated }, pacing, .. } = execution;
         Ok(CommandDetails { reply, is_refusal, is_repeated, had_no_turn: pacing == Pacing::HadNoTurn })
     }
 }

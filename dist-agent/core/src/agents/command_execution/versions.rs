@@ -35,15 +35,21 @@ impl CommandExecution<'_> {
         self.convert_for_all_nodes(&published)
     }
 
-    /// Converts the command to a version that every node can read.
-    pub(super) fn convert_for_all_nodes(&mut self, published: &ClusterModules) -> Result<(), AgentError> {
-        let (module, version) = (self.id.module(), self.version);
-        // Refuse a command for an unknown module here. If the command reached the log, it would stop the replicas.
-        let known = published.known(module).ok_or_else(|| self.agents.nodes.unknown_module(self.id.module()))?;
+    /// Refuses a command for an unknown module. If it reached the log, it would stop the replicas.
+    pub(super) fn check_module(&mut self, published: &ClusterModules) -> Result<(), AgentError> {
+        published.known(self.id.module()).ok_or_else(|| self.agents.nodes.unknown_module(self.id.module()))?;
         let tick_interval = published.tick_interval.ok_or_else(|| {
             AgentError::not_happened("no node of the cluster has published its tick interval yet".to_owned())
         })?;
         self.tick_millis = u64::try_from(tick_interval.as_millis()).unwrap_or(u64::MAX);
+        Ok(())
+    }
+
+    /// Converts the command to a version that every node can read.
+    pub(super) fn convert_for_all_nodes(&mut self, published: &ClusterModules) -> Result<(), AgentError> {
+        self.check_module(published)?;
+        let (module, version) = (self.id.module(), self.version);
+        let known = published.known(module).ok_or_else(|| self.agents.nodes.unknown_module(module))?;
         let oldest_state = published.oldest_state(module);
         let oldest_state = oldest_state.filter(|(oldest, _)| published.retirement(module).oldest < *oldest);
         self.oldest_state = oldest_state.filter(|_| !self.agents.recent.contains(self.hash)).cloned().map(Box::new);

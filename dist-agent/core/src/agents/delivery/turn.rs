@@ -356,10 +356,21 @@ impl<'a> Sender<'a> {
         if skips_missing && end.as_ref().is_err_and(|error| error.code() == Code::QuotaNotFound) {
             return Ok(None);
         }
+        let mut refusing = module;
         let (rejection, failure) = match end.map_err(not_delivered)? {
             EffectEnd::Ran => return Ok(None),
             EffectEnd::Forgotten => return Err(NotDelivered::Never(FORGOTTEN.to_owned())),
             EffectEnd::Refused(reply) => (self.refusal(module, reply.clone()), Failure::Refused(reply)),
+            EffectEnd::Failed(ref error)
+                if let AgentError::CallRefused(call) = &**error
+                    && let Some((reply, called)) = call.refusal().zip(inner.registry.module(call.agent.module())) =>
+            {
+                refusing = called;
+                (
+                    format!("{}, at {}", self.refusal(called, reply.to_vec()), call.agent),
+                    Failure::Refused(reply.to_vec()),
+                )
+            }
             EffectEnd::Failed(error) => (error.to_string(), Failure::of(&error)),
             EffectEnd::FailedBefore => (FAILED_BEFORE.to_owned(), Failure::Other(FAILED_BEFORE.to_owned())),
         };
@@ -371,7 +382,7 @@ impl<'a> Sender<'a> {
         }
         let Some(or_else) = &follow_ups.or_else else { return Err(NotDelivered::Never(rejection)) };
         let completed =
-            inner.registry.module(self.id.module()).and_then(|own| own.with_reason(or_else, module, failure));
+            inner.registry.module(self.id.module()).and_then(|own| own.with_reason(or_else, refusing, failure));
         let command = Command::OrElse { effect, completed }.into();
         // The target remembers only its last rejection, so store this one before the next effect is sent.
         let replaced = inner.keyspace.command(self.id.as_stored(), command).timeout(SETTLE_TIMEOUT).await;
@@ -429,7 +440,7 @@ impl<'a> Sender<'a> {
             let sending = CommandExecution::new(inner, target, bytes.clone(), None, COMMAND_TIMEOUT);
             let mut sending = sending.into_answer(&lane.target, version, self.effect_id(serial), needs_agent);
             let Err(error) = sending.run().await else { return Ok(()) };
-            if if_exists && error.code() == Code::AgentNotFound {
+            if if_exists && error.is_not_found() {
                 turn.done.push(serial);
                 return Ok(());
             }
@@ -552,7 +563,7 @@ fn is_permanent(error: &AgentError) -> bool {
     matches!(
         error,
         Id(_) | AgentNotFound { .. } | Malformed { .. } | QuotaNotFound { .. } | AgentFailed { .. } | TooLarge { .. }
-    )
+    ) || matches!(error, AgentError::CallRefused(_))
 }
 
 fn not_delivered(error: impl Into<AgentError>) -> NotDelivered {

@@ -309,9 +309,26 @@ pub(in crate::agents) async fn settings_and_time(
 fn change(Shown { id, entry, before, after }: Shown) -> Change {
     let Entry { reason: Reason { cause, sender, command, .. }, reply, details, .. } = entry;
     let Details { effects, timers, collections, rows, more_rows, .. } = *details.unwrap_or_default();
+    let (sender, together) = sender.map(Sender::apart).unzip();
+    let together = together.iter().flatten().filter_map(|agent| AgentId::from_stored(agent).ok()).collect();
     let caller = sender.map_or(Caller::Unknown, |sender| sender.map_or(Caller::Program, |sender| (*sender).into()));
     let time = time_of_version(id);
-    Change { id, time, cause, caller, command, reply, effects, before, after, timers, collections, rows, more_rows }
+    Change {
+        id,
+        time,
+        cause,
+        caller,
+        together,
+        command,
+        reply,
+        effects,
+        before,
+        after,
+        timers,
+        collections,
+        rows,
+        more_rows,
+    }
 }
 
 fn check_time(module: &str, to: LogTime, earliest: Option<LogTime>, now: LogTime) -> Result<(), AgentError> {

@@ -10,6 +10,7 @@ use crate::stored::history::{
 use crate::stored::message::AgentCell;
 use crate::stored::named_timers::{MAX_READ_TIMERS, NamedTimers, TIMERS, read_timer};
 use crate::stored::patch;
+use crate::stored::sender::Sender;
 use crate::stored::timers::{Schedule, tick_begins};
 
 /// An entry shows only the size of a larger row or effect.
@@ -61,7 +62,7 @@ pub(crate) fn entry_of_forgetting(
     reason: Reason,
 ) -> Option<HistoryEntry> {
     let Next::Set(cell @ AgentCell { state: Some(_), .. }) = next else { return None };
-    let reason = Reason { sender: reason.sender, ..Cause::Forget.into() };
+    let reason = Reason { sender: reason.sender.map(|sender| Sender::apart(sender).0), ..Cause::Forget.into() };
     let (incarnation, before) = (cell.activation.incarnation, Some(Before::new(context, cell, Some(cell))));
     Some(encoded(&Entry { incarnation, reason, reply: None, before, details: None }, cell.name != 0))
 }

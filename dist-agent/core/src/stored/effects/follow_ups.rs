@@ -12,6 +12,8 @@
 //! From forms 7 on, follow-ups are *bound* to the instance of the calling agent (`NamedTimers::instance`). So they
 //! neither create an agent that has ended, nor reach a later one with the same key. They become dead letters instead.
 
+use rafted_value::LogTime;
+
 use super::EffectKind;
 
 rafted_value::messages! {
@@ -37,6 +39,23 @@ rafted_value::messages! {
         Is { reply: Option<Vec<u8>> },
         /// Like `Has`, but the target rejects the command unless the agent exists.
         IfExists(FollowUps),
+        /// The command commits together with its caller (`decision/atomic.rs`). Outboxes never contain this variant.
+        Atomic { if_exists: bool, follow_ups: Box<FollowUps> },
+        /// The command is that of the sender's own timer, and makes atomic calls (`firing.rs`).
+        Timer(Box<TimerCall>),
+    }
+
+    /// A run of a timer that has left its tick.
+    #[derive(Eq)]
+    pub struct TimerCall {
+        pub(crate) name: String,
+        /// See `StoredTimer::hash_of_times`.
+        pub(crate) times: u64,
+        /// The regular time of the run, and the timer's salt, for the ids of its deliveries.
+        pub(crate) time: LogTime,
+        pub(crate) salt: Option<u64>,
+        /// See `Moment::timer_run`.
+        pub(crate) run: [u64; 2],
     }
 
     #[derive(Eq, Default)]
@@ -49,13 +68,30 @@ rafted_value::messages! {
 /// The version and the bytes of a command.
 type CommandMut<'a> = (&'a mut u32, &'a mut Vec<u8>);
 
+impl Link {
+    fn follow_ups(&self) -> Option<&FollowUps> {
+        match self {
+            Self::Has(follow_ups) | Self::IfExists(follow_ups) => Some(follow_ups),
+            Self::Atomic { follow_ups, .. } => Some(follow_ups),
+            Self::Is { .. } | Self::Timer(_) => None,
+        }
+    }
+
+    fn follow_ups_mut(&mut self) -> Option<&mut FollowUps> {
+        match self {
+            Self::Has(follow_ups) | Self::IfExists(follow_ups) => Some(follow_ups),
+            Self::Atomic { follow_ups, .. } => Some(follow_ups),
+            Self::Is { .. } | Self::Timer(_) => None,
+        }
+    }
+}
+
 impl Linked {
     pub(super) fn bytes(&self) -> usize {
-        let link = match &self.link {
-            Link::Has(FollowUps { then, or_else }) | Link::IfExists(FollowUps { then, or_else }) => {
-                then.iter().chain(or_else).map(|call| call.bytes.len()).sum()
-            }
-            Link::Is { reply } => reply.as_ref().map_or(0, Vec::len),
+        let link = match (&self.link, self.link.follow_ups()) {
+            (_, Some(FollowUps { then, or_else })) => then.iter().chain(or_else).map(|call| call.bytes.len()).sum(),
+            (Link::Is { reply }, _) => reply.as_ref().map_or(0, Vec::len),
+            _ => 0,
         };
         self.target.len() + self.command.bytes.len() + link
     }
@@ -111,11 +147,7 @@ impl EffectKind {
     }
 
     pub(crate) fn follow_ups(&self) -> &FollowUps {
-        if let Some(Link::Has(follow_ups) | Link::IfExists(follow_ups)) = self.link() {
-            follow_ups
-        } else {
-            &FollowUps { then: None, or_else: None }
-        }
+        self.link().and_then(Link::follow_ups).unwrap_or(&FollowUps { then: None, or_else: None })
     }
 
     /// Returns `None` if this effect cannot have follow-ups.
@@ -128,20 +160,43 @@ impl EffectKind {
                 link: Link::Has(FollowUps::default()),
             }));
         }
-        let link = &mut self.linked_mut()?.link;
-        if let Link::Has(follow_ups) | Link::IfExists(follow_ups) = link { Some(follow_ups) } else { None }
+        self.linked_mut()?.link.follow_ups_mut()
     }
 
     /// Limits the effect to an agent that exists. Returns `None` if this effect cannot be limited.
     pub(crate) fn require_target(&mut self) -> Option<()> {
+        self.relink(true, self.is_atomic())
+    }
+
+    /// Returns `None` if this effect is no call of an agent.
+    pub(crate) fn make_atomic(&mut self) -> Option<()> {
+        self.relink(self.requires_target(), true)
+    }
+
+    fn relink(&mut self, if_exists: bool, is_atomic: bool) -> Option<()> {
         let follow_ups = std::mem::take(self.follow_ups_mut()?);
-        self.linked_mut()?.link = Link::IfExists(follow_ups);
+        self.linked_mut()?.link = match is_atomic {
+            true => Link::Atomic { if_exists, follow_ups: Box::new(follow_ups) },
+            false => Link::IfExists(follow_ups),
+        };
         Some(())
     }
 
     /// Whether the effect is limited to an agent that exists.
     pub(crate) fn requires_target(&self) -> bool {
-        matches!(self.link(), Some(Link::IfExists(_)))
+        matches!(self.link(), Some(Link::IfExists(_) | Link::Timer(_) | Link::Atomic { if_exists: true, .. }))
+    }
+
+    pub(crate) fn is_atomic(&self) -> bool {
+        matches!(self.link(), Some(Link::Atomic { .. }))
+    }
+
+    pub(crate) fn of_timer(agent: &str, command: VersionedCommand, call: TimerCall) -> Self {
+        Self::Linked(Box::new(Linked { target: agent.to_owned(), command, link: Link::Timer(Box::new(call)) }))
+    }
+
+    pub(crate) fn timer_call(&self) -> Option<&TimerCall> {
+        if let Link::Timer(call) = self.link()? { Some(call) } else { None }
     }
 
     /// Whether the effect is a command that neither has follow-ups nor is one.
@@ -167,10 +222,10 @@ impl EffectKind {
                 let mut own_reply = None;
                 match link {
                     _ if sender != module => {}
-                    Link::Has(FollowUps { then, or_else }) | Link::IfExists(FollowUps { then, or_else }) => {
-                        commands.extend(then.iter_mut().chain(or_else))
-                    }
                     Link::Is { reply } => own_reply = reply.as_mut(),
+                    link => commands.extend(
+                        link.follow_ups_mut().into_iter().flat_map(|it| it.then.iter_mut().chain(&mut it.or_else)),
+                    ),
                 }
                 (commands.into_iter().map(|VersionedCommand { version, bytes }| (version, bytes)).collect(), own_reply)
             }

@@ -137,6 +137,12 @@ impl EffectId {
 
 /// Returns an error if the effects of one handler would not even fit into an empty outbox.
 pub(crate) fn check_size(context: &Context<'_>, effects: &[EffectKind]) -> Result<(), String> {
+    // A leader takes the atomic calls out of each outcome that may have them.
+    if effects.iter().any(EffectKind::is_atomic) {
+        return Err("only a command or a named timer that runs on the leader can make atomic calls: make the call in \
+                    such a method, or finish the upgrade"
+            .to_owned());
+    }
     let (count, bytes) = (effects.len(), effects.iter().map(EffectKind::bytes).sum::<usize>());
     let (most, until) = match Rules::of(context).is_lossless {
         true => (MAX_NEW_EFFECTS, ""),

@@ -86,11 +86,18 @@ pub(in crate::node::http) async fn commands(
 ) -> Result<Answer<Results>, ApiError> {
     let serving = shared.serving()?;
     check_name("quota", &quota)?;
-    refuse_idempotency_headers(&headers)?;
     let body = options.json(body).await?;
     UntypedAgents::new(&serving.agents).check_load(&quota, options.timeout())?;
-    let Commands { commands, ordered } = objects::from_slice(&body)
+    let Commands { commands, ordered, atomic } = objects::from_slice(&body)
         .map_err(|error| ApiError::invalid(format!("the body is not an object with the list \"commands\": {error}")))?;
+    if atomic == Some(true) {
+        if ordered == Some(false) {
+            return Err(ApiError::invalid("an atomic batch runs in its order: omit \"ordered\""));
+        }
+        return super::atomic::run(&shared, UntypedAgents::new(&serving.agents), &quota, caller, options, &commands)
+            .await;
+    }
+    refuse_idempotency_headers(&headers)?;
     if commands.len() > MAX_BATCH_COMMANDS {
         let count = commands.len();
         let message = format!(
@@ -236,8 +243,13 @@ fn read(options: &Options, quota: &str, index: usize, item: &RawValue) -> Result
     let key = item.idempotency_key.as_deref().map(str::trim);
     let key = idempotency(options.user.as_deref(), key, keep.as_deref(), item.idempotency_refusals.as_deref())?;
     let id = AgentId::of(quota, &item.module, &item.key)?;
-    options.check_user(&id, Action::Command(item.command.get().as_bytes()))?;
-    Ok((id, Waiting { index, command: item.command, key, if_exists: item.if_exists == Some(true) }))
+    let (Some(command), None) = (item.command, item.query) else {
+        return Err(ApiError::invalid(
+            "the item needs \"command\": only a batch with \"atomic\": true may have a query",
+        ));
+    };
+    options.check_user(&id, Action::Command(command.get().as_bytes()))?;
+    Ok((id, Waiting { index, command, key, if_exists: item.if_exists == Some(true) }))
 }
 
 fn not_run(reason: &str) -> ApiError {
@@ -259,8 +271,18 @@ fn failure(mut error: ApiError) -> CommandResult {
     if let Some((end, _)) = error.message.char_indices().nth(MAX_MESSAGE_CHARS) {
         error.message.replace_range(end.., "…");
     }
-    let (status, ErrorBody { error, message, retry_after_ms, refusal, detail, remembered }) =
+    let (status, ErrorBody { error, message, retry_after_ms, refusal, detail, remembered, agent }) =
         (Some(error.code.status()), error.counted_body());
     let (error, message) = (Some(error), Some(message));
-    CommandResult { error, message, retry_after_ms, status, detail, refusal, remembered, ..CommandResult::default() }
+    CommandResult {
+        error,
+        message,
+        retry_after_ms,
+        status,
+        detail,
+        refusal,
+        remembered,
+        agent,
+        ..CommandResult::default()
+    }
 }

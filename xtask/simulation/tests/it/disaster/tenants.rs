@@ -10,7 +10,7 @@ use dist_agent::{AgentError, AgentId, Agents, Caller};
 use dist_agent_backup::file::{BackupFile, SILENT};
 use dist_agent_backup::format::Block;
 use dist_agent_backup::nodes::Request;
-use dist_agent_backup::saving::{self, Wanted};
+use dist_agent_backup::saving;
 
 use super::{Network, purse};
 use crate::cluster::PATIENT;
@@ -78,8 +78,8 @@ async fn back_up(
         if !is_file {
             return fetch(link, saving::add_point(link, link, (WANTED, &[]), &mut None)?.manifest.summary.name);
         }
-        let (mut file, wanted) = (tempfile::NamedTempFile::new().unwrap(), Wanted { without: &[], pauses: true });
-        saving::write_file(link, (Path::new("file"), &mut file), wanted, &mut |_, _| ())?;
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        saving::write_file(link, (Path::new("file"), &mut file), &[], &mut |_, _| ())?;
         BackupFile::open(file.path(), SILENT)
     });
     let mut calls = 1 + requests.random.below(MAX_CALLS);

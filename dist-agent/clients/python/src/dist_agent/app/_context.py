@@ -269,6 +269,22 @@ class Sent(Generic[R]):
         own = self._own(method)
         return self._add("or_else", _own_call(own, args, kwargs, gets_outcome=own.takes_reason))
 
+    def atomic(self) -> Self:
+        """Makes this method and the call commit together, or not at all.
+
+        The call runs after this method has returned. If it is refused or fails, no agent changes, and this method's
+        caller gets that error. `then` runs after the commit, and `or_else` is not allowed. Call the busiest agent last,
+        because the others may be locked for a few milliseconds.
+        """
+        if self._action == "run":
+            raise TypeError("a task cannot take part in a transaction: remove `atomic` from this task")
+        return self._add("atomic", b"true")
+
+    def __bool__(self) -> bool:
+        if "atomic" in self._members:
+            raise TypeError("an atomic call runs after this method, so it has no result yet: remove the condition")
+        return True
+
     def if_exists(self) -> Self:
         """Keeps the call from creating its target. If that is missing, `or_else` runs, or the call is dropped."""
         if self._action == "run":

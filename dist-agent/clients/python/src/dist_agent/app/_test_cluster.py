@@ -57,6 +57,11 @@ class Node:
                 )
             case "POST", ["agents", quota, module, key, "query"]:
                 status, text = self._ask({"query": [f"{quota}/{module}/{key}", self._caller, body]}, '{"answer":%s}')
+            case "POST", ["agents", quota] if json.loads(body).get("atomic"):
+                items = json.loads(body)["commands"]
+                asked = {"atomically": [quota, self._caller, json.dumps(items)]}
+                root = f"{quota}/{items[0]['module']}/{items[0]['key']}" if items else ""
+                status, text = self._once((asked, "%s"), (root, body), request.key, request.keep_ms, True)
             case "POST", ["agents", quota]:
                 results = ",".join(self._item(quota, item) for item in json.loads(body)["commands"])
                 status, text = 200, f'{{"results":[{results}]}}'
@@ -84,8 +89,20 @@ class Node:
         self, agent: str, body: str, key: str | None, keep_ms: int | None, keeps_refusals: bool
     ) -> tuple[int, str]:
         request = {"command": [agent, self._caller, body]}
+        return self._once((request, '{"reply":%s}'), (agent, body), key, keep_ms, keeps_refusals)
+
+    def _once(
+        self,
+        asked: tuple[object, str],
+        sent: tuple[str, str],
+        key: str | None,
+        keep_ms: int | None,
+        keeps_refusals: bool,
+    ) -> tuple[int, str]:
+        """Passes `asked` to `_ask`, unless the agent remembers `key`. `sent` has the agent and the request's body."""
+        agent, body = sent
         if key is None:
-            return self._ask(request, '{"reply":%s}')
+            return self._ask(*asked)
         now, command = self._shard.request("now"), json.dumps([self._caller, json.loads(body)])
         if (receipt := self._receipts.get((agent, key))) is not None and now < receipt.expires_ms:
             if receipt.command != command:
@@ -98,7 +115,7 @@ class Node:
             if is_lost:
                 return _error(409, "already_done", "the command has run, but its reply was too large to be kept")
             return 200, receipt.reply
-        status, text = self._ask(request, '{"reply":%s}')
+        status, text = self._ask(*asked)
         if status == 200 or (keeps_refusals and json.loads(text)["error"] in _REMEMBERED_ERRORS):
             self._receipts[agent, key] = _Receipt(command, status, text, now + (keep_ms or DAY * 1000))
         return status, text

@@ -9,10 +9,11 @@ import tempfile
 import threading
 import weakref
 from contextlib import ExitStack
+from dataclasses import replace
 from typing import IO, Any, cast
 
 from .._core import Kind, Problem
-from .._errors import NotFound, Refusal, Refused
+from .._errors import MethodRefusal, NotFound, Refusal, Refused
 from ..testing import _find_program
 from ._calls import App
 from ._runner import _pipes, _write
@@ -61,9 +62,11 @@ class Shard:
         status, body = self.respond(request, *further_writes)
         if status == 200:
             return body
-        if body["error"] == "refused":
-            raise Refusal(body.get("refusal"))
-        raise (NotFound if status == 404 else Refused)(Problem(Kind.REFUSED, body["error"], body["message"], status))
+        problem = Problem(Kind.REFUSED, body["error"], body["message"], status, agent=body.get("agent"))
+        if problem.code == "refused":
+            refusal = body.get("refusal")
+            raise MethodRefusal(Refused(replace(problem, refusal=refusal))) if problem.agent else Refusal(refusal)
+        raise (NotFound if status == 404 else Refused)(problem)
 
     def respond(self, request: object, *further_writes: tuple[int, bytes]) -> tuple[int, Any]:
         """Returns a status and a body. If a method's exception has caused a failure, raises that exception."""

@@ -8,19 +8,28 @@ use tokio::time::Instant;
 /// The outcome that the callers of an operation have learned.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Learned {
-    /// For each key, the number of changes that the operation has seen before it.
+    /// For each key, the number of changes that the operation has seen before it. A write may omit the last keys.
     Done(Vec<u64>),
+    /// The operation has changed nothing.
     NotDone,
+    /// The operation may take effect at any later time.
     Unknown,
 }
 
+/// A read or a write of some accounts.
 #[derive(Debug, Clone)]
 pub struct Operation {
+    /// The number that a write appends to each of its accounts.
     pub id: u64,
+    /// The accounts.
     pub keys: Vec<usize>,
+    /// Whether this is a write.
     pub writes: bool,
+    /// The time of the first attempt.
     pub began: Instant,
+    /// The time of the last reply.
     pub ended: Instant,
+    /// The outcome.
     pub learned: Learned,
 }
 
@@ -37,8 +46,9 @@ pub fn check(operations: &[Operation], changes: &[Vec<u64>]) {
         let seen = match (&operation.learned, operation.writes) {
             (Learned::Done(seen), false) => seen.clone(),
             (Learned::Done(seen), true) => {
-                assert_eq!(*seen, found.concat(), "the replies do not match the accounts: {operation:?}");
-                seen.clone()
+                let matches = !is_absent && found.concat().starts_with(seen);
+                assert!(matches, "the replies do not match the accounts: {operation:?} at {found:?}");
+                found.concat()
             }
             (Learned::Unknown, true) if !is_absent => found.concat(),
             _ => {
