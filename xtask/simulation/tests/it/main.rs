@@ -7,6 +7,7 @@
 extern crate dist_agent_core as dist_agent;
 
 mod replay;
+mod bank;
 mod disaster;
 mod run;
 mod growth;
@@ -357,6 +358,16 @@ fn a_backup_that_reads_later_tenants_is_found() {
     assert!(finding.contains("other tenants or agents than its moment"), "{finding}");
 }
 
+#[test]
+#[ignore = "long"]
+fn transactions_meet_the_other_features() {
+    let runs = [0, 1].map(|offset| Run::of(bank::FIRST_SEED + offset, None));
+    runs.iter().for_each(Run::assert_passed);
+    for path in ["a transaction in a held upgrade", "a lock during a move", "an overdue lock", "a restored bank"] {
+        assert!(runs.iter().any(|run| run.trace.contains(&format!("reached: {path}\n"))), "{path}");
+    }
+}
+
 /// Runs short seeds with effects and restores, until each of the paths was reached.
 fn assert_reached(mut paths: Vec<&str>, first_seeds: &[usize], may_reach: fn(&Plan) -> bool) {
     const MAX_SEEDS: usize = 20;
@@ -500,6 +511,10 @@ fn run_here(seed: u64, plant: Option<Plant>) -> ! {
             Some(Plant::EndlessRoom | Plant::InBackups(_)) | None => {}
         }
         let mut random = Random(seed);
+        if seed >= bank::FIRST_SEED as u64 {
+            bank::run(random);
+            exit(0)
+        }
         if seed >= FIRST_FILTER_SEED {
             replay::record(seed, || run::run(&Plan::new(&mut random), random));
             exit(0)

@@ -38,7 +38,6 @@ pub fn run(plan: &Plan, mut random: Random) {
     let machines = Machines::new(plan.memory_bytes.len());
     machines.run(async {
         let world = new_world(plan, random.number());
-        let world = if plan.has(Feature::Upgrade) { world.upgraded() } else { world };
         let (deliveries, tray) = (exact::Deliveries::default(), exact::Tray::default());
         let app = plan.has(Feature::App).then(exact::App::start);
         let program = |node, mut config| {
@@ -79,6 +78,7 @@ pub fn with_cluster<T>(
 fn new_world(plan: &Plan, seed: u64) -> World {
     let group = FleetConfig::default().group().clone().with_snapshot_after_entries(plan.snapshot_after_entries);
     let world = World::seeded(plan.memory_bytes.len(), seed).numbered_from_one().on_disk();
+    let world = if plan.has(Feature::Upgrade) { world.upgraded() } else { world };
     let world = world.with_config(|_| FleetConfig::builder().verify_every(VERIFY_EVERY).build());
     world.with_config(|config| config.with_group(group.unwrap()).with_sleep_after(plan.sleep_after))
 }

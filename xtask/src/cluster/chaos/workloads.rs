@@ -11,6 +11,7 @@ mod raffles;
 mod rewinds;
 mod sinks;
 mod streams;
+mod transactions;
 mod transfers;
 mod workers;
 
@@ -41,7 +42,7 @@ enum Needs {
     ChaosProgram,
 }
 
-const WORKLOADS: [Workload; 13] = [
+const WORKLOADS: [Workload; 14] = [
     Workload { name: "large values", run: large_values::run, needs: Needs::AnyVersion },
     Workload { name: "budgets", run: budgets::run, needs: Needs::NewVersion },
     Workload { name: "expiring keys", run: expiry::run, needs: Needs::NewVersion },
@@ -50,6 +51,7 @@ const WORKLOADS: [Workload; 13] = [
     Workload { name: "listener", run: streams::listen, needs: Needs::NewVersion },
     Workload { name: "rewinds", run: rewinds::run, needs: Needs::NewVersion },
     Workload { name: "sinks", run: sinks::run, needs: Needs::NewVersion },
+    Workload { name: "transactions", run: transactions::run, needs: Needs::NewVersion },
     Workload { name: "raffles", run: raffles::run, needs: Needs::ChaosProgram },
     Workload { name: "transfers", run: transfers::run, needs: Needs::ChaosProgram },
     Workload { name: "statements", run: transfers::statements::run, needs: Needs::ChaosProgram },
