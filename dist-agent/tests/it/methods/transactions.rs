@@ -304,6 +304,9 @@ async fn one_key_covers_a_transaction_and_its_refusal() {
         let other = agents.atomically((ann.credit(2), bob.debit(2))).run_once("batch").await;
         assert_eq!(other.unwrap_err().code(), ErrorCode::IdempotencyConflict);
         assert_eq!(agents.atomically((ann.balance(), bob.balance())).await, Ok((6, 1_994)));
+        agents.forget(&AgentId::of(TENANT, "wallet", "ann").unwrap(), TIMEOUT).await.unwrap();
+        let refused = agents.atomically((ann.credit(1), bob.debit(1_000))).run_once("refused batch").await;
+        assert!(matches!(refused, Err(AgentError::AlreadyRefused { .. })), "{refused:?}");
         stop_all(nodes).await;
     }
 }

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use raft_kv::limits::MAX_STEPS;
-use raft_kv::{AtomicError, fingerprint, step};
+use raft_kv::{AtomicError, KvError, fingerprint, step};
 use rafted_value::{decode, encode_to_vec};
 
 use super::{Attempt, CommandExecution, EffectEnd, MAX_SENT_BYTES, refused};
@@ -165,6 +165,12 @@ impl CommandExecution<'_> {
                 let kind = CallKind::in_batch(&reply, atomic.batch[place].1);
                 let AgentReply::CallFailed(call) = reply.of_call(&key) else { unreachable!("`of_call` makes this") };
                 self.interpret_failed_call(&call, kind)
+            }
+            // For a key without numbers, this means that the root has kept only the fact of a failure.
+            Err(AtomicError::Kv(KvError::SerialTooOld { .. }))
+                if let Some(key) = self.key.clone().filter(|key| !IdempotencyKey::is_numbered(&key.name)) =>
+            {
+                Err(AgentError::AlreadyRefused { key })
             }
             Err(AtomicError::Kv(error)) => {
                 Err(refused(error, self.key.as_ref(), (&self.agents.keyspace, self.id), self.left()).await)
