@@ -300,8 +300,9 @@ impl TestShard {
             (&caller, effect, or_else, reply.is_rejection())
         {
             let (module, failure) = match (reply, failed_call) {
-                (_, Some(AgentError::CallRefused(ref call))) if let Some(reply) = call.refusal() => {
-                    (self.module(&call.agent).unwrap_or(module), Failure::Refused(reply.to_vec()))
+                (_, Some(AgentError::CallRefused(ref call))) if call.refusal().is_some() => {
+                    let reply = call.refusal().unwrap_or_default().to_vec();
+                    (self.module(&call.agent).unwrap_or(module), Failure::Refused(reply))
                 }
                 (_, Some(error)) => (module, Failure::of(&error)),
                 (AgentReply::Declined(reply), _) => (module, Failure::Refused(reply)),

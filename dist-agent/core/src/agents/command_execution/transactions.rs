@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use raft_kv::limits::MAX_STEPS;
-use raft_kv::{AtomicError, KvError, fingerprint, step};
+use raft_kv::{AtomicError, fingerprint, step};
 use rafted_value::{decode, encode_to_vec};
 
 use super::{Attempt, CommandExecution, EffectEnd, MAX_SENT_BYTES, refused};
@@ -166,14 +166,14 @@ impl CommandExecution<'_> {
                 let AgentReply::CallFailed(call) = reply.of_call(&key) else { unreachable!("`of_call` makes this") };
                 self.interpret_failed_call(&call, kind)
             }
-            // For a key without numbers, this means that the root has kept only the fact of a failure.
-            Err(AtomicError::Kv(KvError::SerialTooOld { .. }))
-                if let Some(key) = self.key.clone().filter(|key| !IdempotencyKey::is_numbered(&key.name)) =>
-            {
-                Err(AgentError::AlreadyRefused { key })
-            }
             Err(AtomicError::Kv(error)) => {
-                Err(refused(error, self.key.as_ref(), (&self.agents.keyspace, self.id), self.left()).await)
+                Err(match refused(error, self.key.as_ref(), (&self.agents.keyspace, self.id), self.left()).await {
+                    // For a key without numbers, this means that the root has kept only the fact of a failure.
+                    AgentError::SerialTooOld { key } if !IdempotencyKey::is_numbered(&key.name) => {
+                        AgentError::AlreadyRefused { key }
+                    }
+                    error => error,
+                })
             }
             Err(error) => Err(AgentError::not_happened(error.to_string())),
         }
@@ -198,11 +198,8 @@ impl CommandExecution<'_> {
                 let unnamed = || AgentError::not_happened(format!("a disk of the agent {id} was full: retry"));
                 node.map_or_else(unnamed, |node| node.refusal())
             }),
-            AgentReply::Refused(Refusal::Malformed(reason))
-                if !self.is_from_effect()
-                    && let Some(held) = AgentError::from_code(&reason) =>
-            {
-                held
+            AgentReply::Refused(Refusal::Malformed(ref reason)) if !self.is_from_effect() => {
+                AgentError::from_code(reason).unwrap_or_else(|| call_error(&self.agents.registry, &id, reply, kind))
             }
             reply => call_error(&self.agents.registry, &id, reply, kind),
         };

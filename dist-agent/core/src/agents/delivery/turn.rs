@@ -361,17 +361,17 @@ impl<'a> Sender<'a> {
             EffectEnd::Ran => return Ok(None),
             EffectEnd::Forgotten => return Err(NotDelivered::Never(FORGOTTEN.to_owned())),
             EffectEnd::Refused(reply) => (self.refusal(module, reply.clone()), Failure::Refused(reply)),
-            EffectEnd::Failed(ref error)
-                if let AgentError::CallRefused(call) = &**error
-                    && let Some((reply, called)) = call.refusal().zip(inner.registry.module(call.agent.module())) =>
-            {
-                refusing = called;
-                (
-                    format!("{}, at {}", self.refusal(called, reply.to_vec()), call.agent),
-                    Failure::Refused(reply.to_vec()),
-                )
+            EffectEnd::Failed(error) => {
+                if let AgentError::CallRefused(call) = &*error
+                    && let Some((reply, called)) = call.refusal().zip(inner.registry.module(call.agent.module()))
+                {
+                    refusing = called;
+                    let reason = format!("{}, at {}", self.refusal(called, reply.to_vec()), call.agent);
+                    (reason, Failure::Refused(reply.to_vec()))
+                } else {
+                    (error.to_string(), Failure::of(&error))
+                }
             }
-            EffectEnd::Failed(error) => (error.to_string(), Failure::of(&error)),
             EffectEnd::FailedBefore => (FAILED_BEFORE.to_owned(), Failure::Other(FAILED_BEFORE.to_owned())),
         };
         if skips_missing && matches!(failure, Failure::NotFound) {
