@@ -108,6 +108,7 @@ routes! {
 
     /// Lists an agent's pending effects and dead letters, the oldest first. Only admins get the reason, and `payload`,
     /// or `payload_base64` if it is not text. A backlog is one entry, with the number `deliveries` and no payload.
+    /// For an admin, `incoming` lists the agents whose calls wait for this one.
     EFFECTS = GET "/v1/agents/{quota}/{module}/{key}/effects", READ, agents::effects::list((), ()) -> Effects;
     /// Turns one pending effect into a dead letter.
     GIVE_UP = POST "/v1/agents/{quota}/{module}/{key}/effects/{id}/give_up", ADMIN,
@@ -269,7 +270,8 @@ routes! {
         errors: &[409];
     /// Returns one block of a backup, in the format of `ctl backup`. Unless the block is the last, the header
     /// `Next-Cursor` has the cursor of the next block. If an error has the `detail` `not_paused`, retry. With
-    /// `back_up_again`, begin a new backup.
+    /// `back_up_again`, begin a new backup. The first request pauses all shards briefly. An unfinished backup delays
+    /// splits and merges for three minutes.
     BACKUP = GET "/v1/backup", ADMIN, backup::read(BackupQuery, ()) -> (), media: Some(BYTES), errors: &[409],
         answer_headers: &[NEXT_CURSOR];
     /// Compares the types in a backup with those of this node's program. It changes nothing.

@@ -329,8 +329,7 @@ async fn a_backlog_arrives_in_batches_and_again_with_the_same_keys_after_a_resto
     eventually("health counts the deliveries", Some(200), reported).await;
 
     let checkpoint = node.kv.take_checkpoint(Vec::new(), MINUTE).await.unwrap().unwrap().id;
-    let (_, cell) =
-        Saver::new(agents).save_one(((checkpoint, None), true), key, TIMEOUT).await.unwrap().unwrap().remove(0);
+    let (_, cell) = Saver::new(agents).save_one((checkpoint, None), key, TIMEOUT).await.unwrap().unwrap().remove(0);
     let (mut pages, mut next) = (Vec::new(), Some(Vec::new()));
     while let Some(from) = next {
         let (stamp, page, after) =

@@ -24,8 +24,7 @@ requests! {
         cursor?: String,
         /// The keyspaces to leave out, separated by commas. Send the same value for each block.
         without?: String,
-        /// Begins a backup of one moment, which pauses all shards briefly. Otherwise, each block is read at a different
-        /// time, so the blocks may have half a transaction, and are no safe backup.
+        /// Begins the backup with a block that has its time.
         #[serde(default)] moment: bool,
         /// Begins a backup that contains the idempotency keys.
         #[serde(default)] idempotency: bool,

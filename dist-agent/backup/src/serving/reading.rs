@@ -7,10 +7,9 @@
 //!   moment --> quotas --> for each keyspace: its policy --> its keys or agents --> its idempotency keys --> end
 //! ```
 //!
-//! A *backup of one moment* saves all data as of the same point in time. For such a backup, the first request takes a
-//! *checkpoint*: each shard keeps a copy of its keys. The cursor names this checkpoint, and later requests read the
-//! copies, and the quotas as of the same moment. A deleted keyspace takes its copies with it, so the backup must then
-//! begin again. Without a checkpoint, each block is read at a different time.
+//! A backup saves all data as of the same *moment*. The first request takes a *checkpoint*: each shard keeps a copy of
+//! its keys. The cursor names this checkpoint, and later requests read the copies, and the quotas as of the same
+//! moment. A deleted keyspace takes its copies with it, so the backup must then begin again.
 
 pub mod checkpoint;
 pub mod values;
@@ -67,23 +66,12 @@ enum Cursor {
     /// The backup contains idempotency keys.
     WithRequests {
         with_requests: NextBlock,
-        moment: Option<Moment>,
+        moment: Moment,
     },
     AtMoment {
         next: NextBlock,
         moment: Moment,
     },
-    Plain(NextBlock),
-}
-
-impl Cursor {
-    fn new(next: NextBlock, moment: Option<Moment>, has_requests: bool) -> Self {
-        match moment {
-            _ if has_requests => Self::WithRequests { with_requests: next, moment },
-            Some(moment) => Self::AtMoment { next, moment },
-            None => Self::Plain(next),
-        }
-    }
 }
 
 /// A serializable [`Checkpoint`], and the time of its last renewal. Times are in ms since 1970.
@@ -137,30 +125,35 @@ pub async fn read(node: &Node, asked: BackupQuery) -> Result<(Block, Option<Stri
         asked.without.unwrap_or_default().split(',').map(|name| name.trim().to_owned()).collect();
     let position = asked.cursor.map(decoded::<Cursor>).transpose()?;
     let reading = async {
-        if position.is_none() && Restorer::new(&node.agents).restores(node.timeout()).await?.blocks_clients() {
-            return Err(ApiError::new(Code::WrongState, RESTORING));
-        }
-        let has_rows = !matches!(position, Some(Cursor::WithoutRows { .. }));
-        let (next, moment, has_requests) = match position {
-            Some(Cursor::WithoutRows { without_rows, moment }) => (Some(without_rows), Some(moment), true),
-            Some(Cursor::WithRequests { with_requests, moment }) => (Some(with_requests), moment, true),
-            Some(Cursor::AtMoment { next, moment }) => (Some(next), Some(moment), false),
-            Some(Cursor::Plain(next)) => (Some(next), None, false),
-            None => (None, None, asked.idempotency),
+        let mut position = match position {
+            Some(position) => position,
+            None if Restorer::new(&node.agents).restores(node.timeout()).await?.blocks_clients() => {
+                return Err(ApiError::new(Code::WrongState, RESTORING));
+            }
+            None => {
+                let (next, moment) = (NextBlock::Quotas { after: None }, begin(node, &without).await?);
+                let first = match asked.idempotency {
+                    true => Cursor::WithRequests { with_requests: next, moment },
+                    false => Cursor::AtMoment { next, moment },
+                };
+                if asked.moment {
+                    return Ok((Block::Moment { time: moment.time }, Some(first)));
+                }
+                first
+            }
         };
-        let first = NextBlock::Quotas { after: None };
-        if next.is_none() && asked.moment {
-            let moment = begin(node, &without).await?;
-            return Ok((Block::Moment { time: moment.time }, Some(Cursor::new(first, Some(moment), has_requests))));
+        let (has_rows, has_requests) =
+            (!matches!(position, Cursor::WithoutRows { .. }), !matches!(position, Cursor::AtMoment { .. }));
+        let (Cursor::WithoutRows { without_rows: place, moment }
+        | Cursor::WithRequests { with_requests: place, moment }
+        | Cursor::AtMoment { next: place, moment }) = &mut position;
+        if has_rows {
+            *moment = renewed(node, *moment).await?;
         }
-        let mut moment = match moment {
-            Some(moment) if has_rows => Some(renewed(node, moment).await?),
-            other => other,
-        };
-        let (block, next) = block(node, (next.unwrap_or(first), moment), (&without, has_rows)).await?;
-        match (&mut moment, &block) {
-            (Some(moment), Block::End) => delete(node, moment.checkpoint()).await,
-            (Some(moment), Block::Keyspace { .. } | Block::TypedKeyspace { .. }) => {
+        let (block, next) = block(node, (place.clone(), *moment), (&without, has_rows)).await?;
+        match block {
+            Block::End => delete(node, moment.checkpoint()).await,
+            Block::Keyspace { .. } | Block::TypedKeyspace { .. } => {
                 moment.unread = moment.unread.map(|count| count.saturating_sub(1));
             }
             _ => {}
@@ -171,12 +164,9 @@ pub async fn read(node: &Node, asked: BackupQuery) -> Result<(Block, Option<Stri
             }
             _ => next,
         };
-        let next = next.map(|next| if has_requests { Requests::between(&block, next) } else { next });
-        let next = next.map(|next| match moment {
-            Some(moment) if !has_rows => Cursor::WithoutRows { without_rows: next, moment },
-            _ => Cursor::new(next, moment, has_requests),
-        });
-        Ok::<_, ApiError>((block, next))
+        let Some(next) = next else { return Ok((block, None)) };
+        *place = if has_requests { Requests::between(&block, next) } else { next };
+        Ok((block, Some(position)))
     };
     let late = |_| ApiError::new(Code::NoLeader, "the shards did not answer before the request's deadline");
     let (block, next) = tokio::time::timeout(node.timeout(), reading).await.map_err(late)??;
@@ -221,45 +211,36 @@ async fn delete(node: &Node, checkpoint: Checkpoint) {
 }
 
 /// Deletes a checkpoint that cannot be read completely, and returns the error for its backup.
-async fn give_up(node: &Node, checkpoint: Option<Checkpoint>, reason: &str) -> ApiError {
-    if let Some(checkpoint) = checkpoint {
-        delete(node, checkpoint).await;
-    }
+async fn give_up(node: &Node, checkpoint: Checkpoint, reason: &str) -> ApiError {
+    delete(node, checkpoint).await;
     let error = ApiError::new(Code::WrongState, format!("{reason}: back up again"));
     ApiError { detail: Some(Detail::BackUpAgain), ..error }
 }
 
-/// Checks whether a backup can continue with the next keyspace, after this one was deleted.
-async fn check_deleted(node: &Node, checkpoint: Option<Checkpoint>, name: &str) -> Result<(), ApiError> {
-    if checkpoint.is_some() || node.kv.keyspace_info(name).await.is_ok() {
-        let reason = format!("the keyspace {name:?} was deleted during the backup");
-        return Err(give_up(node, checkpoint, &reason).await);
-    }
-    Ok(())
+async fn deleted(node: &Node, checkpoint: Checkpoint, keyspace: &str) -> ApiError {
+    give_up(node, checkpoint, &format!("the keyspace {keyspace:?} was deleted during the backup")).await
 }
 
 /// Reads a block, and returns the position of the next one.
 async fn block(
     node: &Node,
-    (position, moment): (NextBlock, Option<Moment>),
+    (position, moment): (NextBlock, Moment),
     (without, has_rows): (&[String], bool),
 ) -> Result<(Block, Option<NextBlock>), ApiError> {
-    let (checkpoint, at) = (moment.map(Moment::checkpoint), moment.map(Moment::saved_at));
+    let (checkpoint, at) = (moment.checkpoint(), moment.saved_at());
     let lost = || give_up(node, checkpoint, LOST);
     match position {
-        NextBlock::Quotas { after } => match quotas(node, at.and_then(|(_, quotas)| quotas), after).await? {
+        NextBlock::Quotas { after } => match quotas(node, at.1, after).await? {
             Some((block, next)) => Ok((block, Some(next))),
             None => Err(lost().await),
         },
         NextBlock::Keyspace { after } => {
             let is_saved = |name: &String| {
-                !without.contains(name)
-                    && final_name(name).is_none()
-                    && checkpoint.is_none_or(|at| node.kv.is_in_checkpoint(name, at))
+                !without.contains(name) && final_name(name).is_none() && node.kv.is_in_checkpoint(name, checkpoint)
             };
             let mut found = node.kv.keyspaces_after(after.as_deref(), usize::MAX).await?;
             found.retain(|keyspace| is_saved(&keyspace.name));
-            if moment.and_then(|moment| moment.unread).is_some_and(|unread| found.len() < unread) {
+            if moment.unread.is_some_and(|unread| found.len() < unread) {
                 return Err(give_up(node, checkpoint, "a keyspace was deleted during the backup").await);
             }
             let Some(keyspace) = found.into_iter().next() else { return Ok((Block::End, None)) };
@@ -280,17 +261,10 @@ async fn block(
         NextBlock::Keys { keyspace: name, from } => {
             let from = from.map(KeyPosition::into_cursor);
             let behind = NextBlock::Keyspace { after: Some(name.clone()) };
-            let scan = match checkpoint {
-                Some(checkpoint) => scan_checkpoint(node, &name, (checkpoint, from)).await,
-                None => scan_keys(node, &name, from).await.map(Some),
-            };
-            let (keys, next) = match scan {
+            let (keys, next) = match scan_keys(node, &name, (checkpoint, from)).await {
                 Ok(Some(scan)) => scan,
                 Ok(None) => return Err(lost().await),
-                Err(KvError::KeyspaceNotFound { .. }) => {
-                    check_deleted(node, checkpoint, &name).await?;
-                    return Ok((Block::Keys { keyspace: name, keys: Vec::new() }, Some(behind)));
-                }
+                Err(KvError::KeyspaceNotFound { .. }) => return Err(deleted(node, checkpoint, &name).await),
                 Err(error) => return Err(error.into()),
             };
             let next = match next {
@@ -310,10 +284,7 @@ async fn block(
         },
         NextBlock::Agents { from } => {
             let from = from.map(KeyPosition::into_cursor);
-            let saved = match at {
-                Some(at) => Saver::new(&node.agents).save_at(at, from, node.timeout()).await?,
-                None => Some(Saver::new(&node.agents).save(from, node.timeout()).await?),
-            };
+            let saved = Saver::new(&node.agents).save_at(at, from, node.timeout()).await?;
             let Some((mut agents, next)) = saved else { return Err(lost().await) };
             let is_large = |cell: &[u8]| cell.is_empty() || (has_rows && missing_rows(cell).is_some());
             let large = agents.iter().position(|(_, cell)| is_large(cell));
@@ -327,8 +298,8 @@ async fn block(
     }
 }
 
-/// Like [`scan_keys`], but reads a checkpoint. Returns `None` if the checkpoint is lost.
-async fn scan_checkpoint(
+/// Reads the next keys of a keyspace, and the position after them. Returns `None` if the checkpoint is lost.
+async fn scan_keys(
     node: &Node,
     keyspace: &str,
     (checkpoint, from): (Checkpoint, Option<ScanCursor>),
@@ -339,17 +310,6 @@ async fn scan_checkpoint(
 
 fn saved_key((key, (value, deadline)): (String, (Vec<u8>, Option<LogTime>))) -> SavedKey {
     (key, value, deadline.map(LogTime::as_millis))
-}
-
-/// Reads the next keys of a keyspace. Also returns the position of the keys that follow them.
-async fn scan_keys(
-    node: &Node,
-    keyspace: &str,
-    from: Option<ScanCursor>,
-) -> Result<(Vec<SavedKey>, Option<ScanCursor>), KvError> {
-    let keyspace = node.kv.keyspace::<Blob>(keyspace);
-    let scan = keyspace.scan_with_deadlines((), from).timeout(node.timeout()).await?;
-    Ok((scan.keys.into_iter().map(saved_key).collect(), scan.next))
 }
 
 /// Returns the cursor of a keyspace's first block of keys or agents; `None` if its values have a type of the user.
@@ -403,8 +363,7 @@ mod tests {
         ];
         for position in positions {
             let text = encoded(&position).unwrap();
-            assert_eq!(decoded::<NextBlock>(text.clone()).unwrap(), position);
-            assert!(matches!(decoded(text), Ok(Cursor::Plain(next)) if next == position));
+            assert_eq!(decoded::<NextBlock>(text).unwrap(), position);
         }
     }
 

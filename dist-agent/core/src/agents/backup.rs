@@ -308,7 +308,8 @@ mod tests {
         let timeout = Duration::from_secs(20);
         let agents = Agents::builder("n1").in_memory().agent::<Note>().start().await.unwrap();
         agents.agent::<Note>("default", "a").unwrap().command("hi".to_owned()).timeout(timeout).await.unwrap();
-        let (saved, _) = crate::agents::Saver::new(&agents).save(None, timeout).await.unwrap();
+        let at = (agents.kv().unwrap().take_checkpoint(Vec::new(), timeout).await.unwrap().unwrap().id, None);
+        let (saved, _) = crate::agents::Saver::new(&agents).save_at(at, None, timeout).await.unwrap().unwrap();
         let cell = AgentCell::from_saved(&saved[0].1).unwrap();
         let with = |version, state: Option<Vec<u8>>| AgentCell { version, state, ..cell.clone() }.to_saved().unwrap();
         let rows = [

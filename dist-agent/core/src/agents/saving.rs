@@ -46,17 +46,7 @@ impl<'a> Saver<'a> {
     }
 
     /// Reads the next batch of agents, and returns it with the cursor for the next call. Pass `None` as `from` in the
-    /// first call. Skips agents whose quota (tenant) was deleted.
-    pub async fn save(
-        self,
-        from: Option<ScanCursor>,
-        timeout: Duration,
-    ) -> Result<(Cells, Option<ScanCursor>), AgentError> {
-        let scan = self.keyspace.scan(AgentQuery::Cell, from).timeout(timeout).await?;
-        Ok((self.of_existing_quotas(None, scan.keys, timeout).await?.ok_or_else(unexpected_answer)?, scan.next))
-    }
-
-    /// Like [`Saver::save`], but reads a checkpoint. Returns `None` if the checkpoint is lost.
+    /// first call. Skips agents whose quota (tenant) was deleted. Returns `None` if the checkpoint is lost.
     pub async fn save_at(
         self,
         (checkpoint, moment): SavedAt,
@@ -72,10 +62,10 @@ impl<'a> Saver<'a> {
         Ok(self.without_finished_effects(checkpoint, cells, timeout).await?.map(|cells| (cells, scan.next)))
     }
 
-    /// Like [`Saver::save_at`], for one agent. `is_of_all_shards` is `false` if only its shard has the checkpoint.
+    /// Like [`Saver::save_at`], for one agent.
     pub async fn save_one(
         self,
-        ((checkpoint, moment), is_of_all_shards): (SavedAt, bool),
+        (checkpoint, moment): SavedAt,
         key: &str,
         timeout: Duration,
     ) -> Result<Option<Cells>, AgentError> {
@@ -85,7 +75,7 @@ impl<'a> Saver<'a> {
         let Some(cells) = self.of_existing_quotas(moment, vec![(key.to_owned(), answer)], timeout).await? else {
             return Ok(None);
         };
-        if is_of_all_shards { self.without_finished_effects(checkpoint, cells, timeout).await } else { Ok(Some(cells)) }
+        self.without_finished_effects(checkpoint, cells, timeout).await
     }
 
     /// Like [`Saver::save_at`], but lists all agents with their versions. Only the changed ones have an answer, which

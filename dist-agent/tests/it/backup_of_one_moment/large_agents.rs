@@ -118,7 +118,7 @@ async fn an_agent_above_the_size_of_a_message_is_saved_and_restored_whole() {
     let blocks = read_blocks(&old[0], true).await;
     let cells = cells_in(&blocks);
     assert_eq!((cells.len(), cells.iter().filter(is_large).count()), (3, 2));
-    assert!(read_blocks(&old[0], false).await == blocks[1..], "a backup without a pause has the same blocks");
+    assert!(read_blocks(&old[0], false).await == blocks[1..], "only the block with the time is optional");
     assert!(read_values(&old[0]).await == cells, "a point has the same agents");
 
     // The second round repeats each block.

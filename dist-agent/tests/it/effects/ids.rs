@@ -110,8 +110,7 @@ async fn a_restored_timer_repeats_the_ids_of_its_deliveries() {
     let (agents, key) = (&node.agents, "default/plan/ann");
     agents.get::<Plan>("default", "ann").unwrap().subscribe().await.unwrap();
     let checkpoint = node.kv.take_checkpoint(Vec::new(), TIMEOUT).await.unwrap().unwrap().id;
-    let (_, cell) =
-        Saver::new(agents).save_one(((checkpoint, None), true), key, TIMEOUT).await.unwrap().unwrap().remove(0);
+    let (_, cell) = Saver::new(agents).save_one((checkpoint, None), key, TIMEOUT).await.unwrap().unwrap().remove(0);
     let (stamp, rows, _) = Saver::new(agents).save_rows(checkpoint, (key, Vec::new()), TIMEOUT).await.unwrap().unwrap();
     sleep(TIMEOUT).await;
     let first = take_ids(&calls);

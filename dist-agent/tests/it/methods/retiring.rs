@@ -154,7 +154,8 @@ async fn an_old_row_in_a_backup_is_noticed_and_a_retry_crosses_the_conversion() 
     let hall = agents.get::<marked::Hall>("default", "h").unwrap();
     let add = async |seats: u32| hall.add(seats).run_once("once").await;
     assert_eq!(add(1).await, Ok(2));
-    let (key, saved) = Saver::new(agents).save(None, TIMEOUT).await.unwrap().0.remove(0);
+    let at = (nodes[0].kv.take_checkpoint(Vec::new(), TIMEOUT).await.unwrap().unwrap().id, None);
+    let (key, saved) = Saver::new(agents).save_at(at, None, TIMEOUT).await.unwrap().unwrap().0.remove(0);
     let check = |program: Registry| check_conversions(&program, &id, &saved, &mut std::iter::empty());
     assert_eq!(check(registry::<marked::Hall>()), Ok(()));
     assert!(check(registry::<retired::Hall>()).unwrap_err().contains("a row has version 1"));

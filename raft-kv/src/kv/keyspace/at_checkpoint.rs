@@ -102,21 +102,6 @@ impl<K: KeyedValue> Keyspace<K> {
         self.dispatcher.query::<Shard<K>, _>(self.target(key), &query, TimeLimit::new(limit), read).await?
     }
 
-    /// Keeps the checkpoint `id` of the one shard that has `key` for the time `keep`. With `is_new`, takes it first.
-    #[doc(hidden)]
-    pub async fn keep_shard(
-        &self,
-        (id, is_new): (u64, bool),
-        key: &str,
-        keep: Duration,
-        limit: Duration,
-    ) -> Result<(), KvError> {
-        if is_new {
-            self.send_for_backup(key, ShardCommand::Pause { id }, limit).await?;
-        }
-        self.send_for_backup(key, ShardCommand::Resume { id, keep_ms: keep.as_millis() as u64 }, limit).await
-    }
-
     /// Stores a page from [`Rows::page`](crate::Rows::page), so that [`Rows::restored`](crate::Rows::restored) finds
     /// it. `stamp` is that of the saved rows. A page may be stored twice. Unused pages are deleted after an hour.
     pub async fn stage_rows(&self, key: &str, stamp: u64, rows: RowBatch, limit: Duration) -> Result<(), KvError> {

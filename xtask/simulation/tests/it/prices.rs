@@ -1,6 +1,7 @@
 //! The workload for conversions. An old client adds prices in euros, while the nodes convert them to cents.
 
-use dist_agent::agents::{Conversions, Histories, Restorer, Saver};
+use dist_agent::agents::{Conversions, Histories, Restorer};
+use dist_agent::stored::message::{AGENTS_KEYSPACE, AgentAnswer, AgentCell, AgentQuery};
 use dist_agent::{AgentError, AgentId, Agents};
 use dist_agent_api::conversion::{Conversion, Convert};
 use testkit::Random;
@@ -82,14 +83,10 @@ pub async fn converted(cluster: &Cluster<'_>, mut random: Random) {
 }
 
 async fn save(agents: Agents, id: AgentId) -> Result<Option<Vec<u8>>, AgentError> {
-    let mut from = None;
-    loop {
-        let (cells, next) = Saver::new(&agents).save(from, TIMEOUT).await?;
-        let found = cells.into_iter().find(|(key, _)| key == id.as_stored());
-        if found.is_some() || next.is_none() {
-            return Ok(found.map(|(_, cell)| cell));
-        }
-        from = next;
+    let keyspace = agents.kv().unwrap().keyspace::<AgentCell>(AGENTS_KEYSPACE);
+    match keyspace.query(id.as_stored(), AgentQuery::Cell).timeout(TIMEOUT).await? {
+        AgentAnswer::Cell { cell, .. } => Ok(Some(cell)),
+        _ => Ok(None),
     }
 }
 

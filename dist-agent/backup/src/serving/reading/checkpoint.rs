@@ -48,7 +48,7 @@ pub async fn rows(node: &Node, asked: SavedRowsQuery) -> Result<(Block, Option<S
     let checkpoint = decoded::<Moment>(checkpoint)?.checkpoint();
     let from = cursor.map(|text| URL_SAFE_NO_PAD.decode(text)).transpose().map_err(|_| ApiError::wrong_cursor())?;
     let page = Saver::new(&node.agents).save_part(checkpoint.id, (&agent, stamp), from, node.timeout()).await?;
-    let Some((rows, next)) = page else { return Err(give_up(node, Some(checkpoint), LOST).await) };
+    let Some((rows, next)) = page else { return Err(give_up(node, checkpoint, LOST).await) };
     Ok((Block::Rows { agent, stamp, rows }, next.map(|next| URL_SAFE_NO_PAD.encode(next))))
 }
 

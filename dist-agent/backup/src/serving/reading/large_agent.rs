@@ -1,5 +1,4 @@
-//! Saves an agent that needs blocks of its own: first the rows that its cell lacks, and then the agent. All their parts
-//! must show the same moment. So if the backup has no checkpoint, the agent's shard takes one of its own.
+//! Saves an agent that needs blocks of its own: first the rows that its cell lacks, and then the agent.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -7,10 +6,10 @@ use dist_agent_core::agents::saved_rows::missing_rows;
 use dist_agent_core::agents::{CELL_VERSION, SavedAt, Saver};
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::message::{AGENTS_KEYSPACE, AgentCell};
-use raft_kv::{KeyHash, fingerprint};
+use raft_kv::KeyHash;
 use serde::{Deserialize, Serialize};
 
-use super::{CHECKPOINT_KEPT_FOR, NextBlock};
+use super::NextBlock;
 use crate::format::Block;
 use crate::serving::KeyPosition;
 use crate::serving::Node;
@@ -34,18 +33,13 @@ impl LargeAgent {
     pub(super) async fn block(
         self,
         node: &Node,
-        of_all: Option<SavedAt>,
+        at @ (id, _): SavedAt,
     ) -> Result<Option<(Block, NextBlock)>, ApiError> {
         let (Self { agent, checkpoint, from }, keyspace) = (self, node.kv.keyspace::<AgentCell>(AGENTS_KEYSPACE));
-        let new_id = || fingerprint(agent.as_bytes()) ^ node.fleet().store().clock().wall().as_millis();
-        let at @ (id, _) = of_all.unwrap_or_else(|| (checkpoint.unwrap_or_else(new_id), None));
-        if of_all.is_none() {
-            keyspace.keep_shard((id, checkpoint.is_none()), &agent, CHECKPOINT_KEPT_FOR, node.timeout()).await?;
-        }
         // Read the cell before the first page, too, because only the cell shows whether any rows are missing.
         let mut agents = Vec::new();
         if checkpoint.is_none() || from.is_none() {
-            let saved = Saver::new(&node.agents).save_one((at, of_all.is_some()), &agent, node.timeout()).await?;
+            let saved = Saver::new(&node.agents).save_one(at, &agent, node.timeout()).await?;
             let Some(saved) = saved else { return Ok(None) };
             agents = saved;
         }
@@ -60,10 +54,6 @@ impl LargeAgent {
             }));
         }
         let keyspace_id = keyspace.id(node.timeout()).await?;
-        if of_all.is_none() {
-            // Ignore a failure: the checkpoint then expires.
-            let _ = keyspace.keep_shard((id, false), &agent, Default::default(), node.timeout()).await;
-        }
         let next = NextBlock::Agents { from: Some(KeyPosition(keyspace_id, KeyHash::of(&agent).0, Some(agent))) };
         Ok(Some((Block::Agents { version: CELL_VERSION, agents }, next)))
     }

@@ -1,5 +1,4 @@
-//! Saves the idempotency keys of a keyspace. They are read after its values. So even without a checkpoint, the backup
-//! has the idempotency key of each request whose result it has.
+//! Saves the idempotency keys of a keyspace, after its values.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -9,7 +8,7 @@ use dist_agent_core::stored::message::{AGENTS_KEYSPACE, AgentCell};
 use raft_kv::{Checkpoint, KvError};
 use serde::{Deserialize, Serialize};
 
-use super::{NextBlock, check_deleted};
+use super::{NextBlock, deleted};
 use crate::format::Block;
 use crate::serving::Node;
 
@@ -39,9 +38,9 @@ impl Requests {
     pub(super) async fn block(
         self,
         node: &Node,
-        checkpoint: Option<Checkpoint>,
+        checkpoint: Checkpoint,
     ) -> Result<Option<(Block, NextBlock)>, ApiError> {
-        let (Self { keyspace, from }, id) = (self, checkpoint.map(|checkpoint| checkpoint.id));
+        let (Self { keyspace, from }, id) = (self, Some(checkpoint.id));
         let from = STANDARD.decode(from).map_err(|_| ApiError::wrong_cursor())?;
         let page = match keyspace.as_str() {
             AGENTS_KEYSPACE => node.kv.keyspace::<AgentCell>(&keyspace).save_requests(id, &from, node.timeout()).await,
@@ -50,10 +49,7 @@ impl Requests {
         let (requests, next) = match page {
             Ok(Some(page)) => page,
             Ok(None) => return Ok(None),
-            Err(KvError::KeyspaceNotFound { .. }) => {
-                check_deleted(node, checkpoint, &keyspace).await?;
-                Default::default()
-            }
+            Err(KvError::KeyspaceNotFound { .. }) => return Err(deleted(node, checkpoint, &keyspace).await),
             Err(error) => return Err(error.into()),
         };
         let next = match next {

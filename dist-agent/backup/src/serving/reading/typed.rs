@@ -1,5 +1,4 @@
-//! Saves a keyspace whose values have a type of the user's program. `raft-kv` reads its pages from a checkpoint. So if
-//! the backup has no checkpoint, the keyspace takes one of its own.
+//! Saves a keyspace whose values have a type of the user's program.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -8,7 +7,7 @@ use dist_agent_core::node_support::http_error::ApiError;
 use raft_kv::{BackupError, Checkpoint, KvError};
 use serde::{Deserialize, Serialize};
 
-use super::{LOST, Moment, NextBlock, begin, delete, give_up, renewed};
+use super::{LOST, NextBlock, delete, deleted, give_up};
 use crate::format::Block;
 use crate::serving::Node;
 
@@ -16,40 +15,30 @@ use crate::serving::Node;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Typed {
     keyspace: String,
-    /// The keyspace's own checkpoint.
-    own: Option<Moment>,
     /// The position of the next page in base64.
     from: String,
 }
 
 impl Typed {
     pub(super) fn new(keyspace: String) -> Self {
-        Self { keyspace, own: None, from: String::new() }
+        Self { keyspace, from: String::new() }
     }
 
     /// Reads the next block, and returns the position of the block after it.
     pub(super) async fn block(
         self,
         node: &Node,
-        of_all: Option<Checkpoint>,
+        checkpoint: Checkpoint,
     ) -> Result<(Block, Option<NextBlock>), ApiError> {
-        let Self { keyspace, mut own, from } = self;
+        let Self { keyspace, from } = self;
         let from = STANDARD.decode(from).map_err(|_| ApiError::wrong_cursor())?;
-        let checkpoint = match (of_all, own) {
-            (Some(checkpoint), _) => checkpoint,
-            (None, Some(moment)) => own.insert(renewed(node, moment).await?).checkpoint(),
-            (None, None) => own.insert(begin_own(node, &keyspace).await?).checkpoint(),
-        };
         let read = node.kv.export_page(&keyspace, checkpoint.id, &from, node.timeout()).await;
         let (page, keys, next) = match read {
             Ok(read) => read,
             Err(error) => return Err(failed(node, &keyspace, checkpoint, error).await),
         };
-        if own.is_some() && next.is_none() {
-            delete(node, checkpoint).await;
-        }
         let next = match next {
-            Some(next) => NextBlock::Typed(Self { keyspace: keyspace.clone(), own, from: STANDARD.encode(next) }),
+            Some(next) => NextBlock::Typed(Self { keyspace: keyspace.clone(), from: STANDARD.encode(next) }),
             None => NextBlock::Keyspace { after: Some(keyspace.clone()) },
         };
         let block = match from.is_empty() {
@@ -60,20 +49,11 @@ impl Typed {
     }
 }
 
-async fn begin_own(node: &Node, keyspace: &str) -> Result<Moment, ApiError> {
-    let all = node.kv.keyspaces().await?;
-    let others = Vec::from_iter(all.into_iter().map(|other| other.name).filter(|name| name != keyspace));
-    begin(node, &others).await
-}
-
 /// Converts an error. Deletes the checkpoint unless a retry may help.
 async fn failed(node: &Node, keyspace: &str, checkpoint: Checkpoint, error: BackupError) -> ApiError {
     match error {
-        BackupError::CopyLost => give_up(node, Some(checkpoint), LOST).await,
-        BackupError::Kv(KvError::KeyspaceNotFound { .. }) => {
-            let reason = format!("the keyspace {keyspace:?} was deleted during the backup");
-            give_up(node, Some(checkpoint), &reason).await
-        }
+        BackupError::CopyLost => give_up(node, checkpoint, LOST).await,
+        BackupError::Kv(KvError::KeyspaceNotFound { .. }) => deleted(node, checkpoint, keyspace).await,
         BackupError::Kv(error) => error.into(),
         error => {
             delete(node, checkpoint).await;

@@ -9,7 +9,7 @@ use dist_agent_core::stored::message::AGENTS_KEYSPACE;
 use raft_kv::{HashRange, KeyHash, KvError, VersionPage, VersionScan, VersionedKey};
 use rafted_value::{WireError, decode};
 
-use super::{LOST, Moment, check_deleted, give_up};
+use super::{LOST, Moment, deleted, give_up};
 use crate::serving::{Node, decoded};
 use crate::value_page::{Item, ValuePage};
 
@@ -25,13 +25,13 @@ pub async fn read(node: &Node, asked: SavedValuesQuery) -> Result<Vec<u8>, ApiEr
         false => {
             let page = node.kv.keyspace::<Blob>(&keyspace).versions_at(checkpoint.id, scan, (), node.timeout()).await;
             if let Err(KvError::KeyspaceNotFound { .. }) = page {
-                check_deleted(node, Some(checkpoint), &keyspace).await?;
+                return Err(deleted(node, checkpoint, &keyspace).await);
             }
             page?
         }
     };
     let Some(VersionPage { keys, upper, next, last_version, live_version, stamp, skipped }) = page else {
-        return Err(give_up(node, Some(checkpoint), LOST).await);
+        return Err(give_up(node, checkpoint, LOST).await);
     };
     let cell_version = is_agents.then_some(CELL_VERSION);
     let item = |VersionedKey { key, version, deadline, answer, .. }| match is_agents {
