@@ -6,7 +6,7 @@ mod checkpoints;
 use std::io::{BufReader, Write as _};
 use std::net::TcpListener;
 
-use dist_agent_client::{Kind, Request};
+use dist_agent_client::{Item, Kind, Request};
 use serde_json::{Value, json};
 
 use crate::support::{Client, Cluster, START, ctl, example, head, program, read_request, run, sink_options, until};
@@ -149,6 +149,22 @@ fn a_refusal_changes_nothing_and_has_its_value_on_every_route() {
         let watch = ["ctl", "--http", &client.address.to_string(), "watch", "q", "shop", "s", &query];
         assert_eq!(head(program().args(watch), 1).next_line(START), format!("refused: {refusal}"));
     }
+}
+
+#[test]
+fn the_rust_client_sends_atomic_batches() {
+    let cluster = start_shop();
+    let address = format!("http://{}", cluster.client(0).address);
+    let rust = dist_agent_client::Client::at([address], ureq::Agent::config_builder());
+    let sell = |count: u32| Item::command("shop", "s", json!({"sell": {"item": "tea", "count": count}}));
+    let count = || Item::query("shop", "s", json!({"count": {"item": "tea"}}));
+    let problem = rust.atomically("q", None, &[sell(2), sell(2)]).unwrap_err();
+    assert_eq!((problem.kind, problem.refusal()), (Kind::Refused, Some(r#"{"too_few":{"missing":1}}"#)));
+    assert_eq!(problem.agent.unwrap().as_str(), "q/shop/s");
+    for _ in 0..2 {
+        assert_eq!(rust.atomically("q", Some("once"), &[sell(2), count()]).unwrap()[1].get(), "1");
+    }
+    assert_eq!(rust.atomically("q", None, &[count()]).unwrap()[0].get(), "1");
 }
 
 #[test]

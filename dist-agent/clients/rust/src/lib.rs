@@ -1,6 +1,7 @@
 #![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
 #![cfg_attr(not(any(doc, doctest)), doc = "See README.md.")]
 
+mod atomic;
 mod search;
 mod waiting;
 mod losses;
@@ -38,6 +39,14 @@ use ureq::{
     unversioned::resolver::DefaultResolver,
 };
 
+pub use self::{
+    atomic::Item,
+    call::{Kind, Problem, Waits},
+    events::Event,
+    pages::whole,
+    response::Response,
+    search::Search,
+};
 use self::{
     call::{Attempt, Call, FIRST_ATTEMPT_TIMEOUT, Outcome, Rules, Step, defect, node_timeout},
     leader::LeaderSearch,
@@ -45,13 +54,6 @@ use self::{
     pages::elements,
     proof::Proof,
     resolver::Cached,
-};
-pub use self::{
-    call::{Kind, Problem, Waits},
-    events::Event,
-    pages::whole,
-    response::Response,
-    search::Search,
 };
 pub use dist_agent_api::{self as api, escaped};
 pub use ureq;
