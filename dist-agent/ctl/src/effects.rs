@@ -23,7 +23,11 @@ pub(super) fn waiting(client: &Client, args: &EffectArgs) -> Result<Answer, CtlE
     };
     let Some(id) = &args.give_up else {
         let effects = client.ask(&routes::EFFECTS.at(&[&args.quota, module, key]))?;
-        return Ok(effects.shown(|effects| listed(&effects.dead_letters, &effects.waiting)));
+        return Ok(effects.shown(|effects| {
+            let incoming = effects.incoming.iter().map(|calls| table!(calls; agent, reason));
+            let incoming = incoming.map(|table| format!("\ncalls to this agent wait in these agents:\n{table}"));
+            listed(&effects.dead_letters, &effects.waiting) + &String::from_iter(incoming)
+        }));
     };
     let given_up = change_one(client, &routes::GIVE_UP.at(&[&args.quota, module, key, id]), false)?;
     Ok(Answer::new("the effect is now a dead letter\n".to_owned(), json!(given_up)))

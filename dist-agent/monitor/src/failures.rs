@@ -1,4 +1,4 @@
-//! Lists the recent failures of agents' code. Each node keeps its own, so all nodes are asked.
+//! Lists the recent failures of agents' code and of their calls. Each node keeps its own, so all nodes are asked.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -8,7 +8,7 @@ use dist_agent_api::bodies::{FailureGroup, FailureList};
 use dist_agent_core::state_machine::local_state::failures::MAX_CAUSES;
 
 use crate::Monitor;
-use crate::peers::{MAX_FAILED_AGENTS, NodeAnswer, NodeQuery, ask_all};
+use crate::peers::{MAX_FAILED_AGENTS, MAX_WAITING_CALLS, NodeAnswer, NodeQuery, ask_all};
 use crate::serving::Serving;
 
 impl Monitor {
@@ -17,6 +17,14 @@ impl Monitor {
         let query = |_: &str| NodeQuery::Failures { agent: agent.map(str::to_owned) };
         let (answers, missing) = ask_all(self, serving.fleet(), timeout, query).await;
         FailureList { failures: merged(answers), missing }
+    }
+
+    /// Lists the agents whose calls to this agent are being retried, each with the reason.
+    pub async fn waiting_calls(&self, serving: &Serving, agent: &str, timeout: Duration) -> Vec<(String, String)> {
+        let query = |_: &str| NodeQuery::WaitingCalls { agent: agent.to_owned() };
+        let (answers, _) = ask_all::<Vec<(String, String)>>(self, serving.fleet(), timeout, query).await;
+        let all = BTreeMap::from_iter(answers.into_iter().flat_map(|node| node.answer));
+        all.into_iter().take(MAX_WAITING_CALLS).collect()
     }
 }
 

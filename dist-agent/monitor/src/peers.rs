@@ -58,6 +58,9 @@ pub(crate) const MAX_HOT: usize = 20;
 /// The maximum number of agents that are named for one cause of failures.
 pub(crate) const MAX_FAILED_AGENTS: usize = 10;
 
+/// The maximum number of listed agents that wait for one agent.
+pub(crate) const MAX_WAITING_CALLS: usize = 100;
+
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum NodeQuery {
@@ -75,6 +78,8 @@ pub(crate) enum NodeQuery {
     Failures { agent: Option<String> },
     /// Asks for the number of failures that the node keeps.
     FailureCount,
+    /// Asks for the agents whose calls to this agent the node retries, each with the reason.
+    WaitingCalls { agent: String },
 }
 
 /// The answer to [`NodeQuery::Samples`].
@@ -239,6 +244,9 @@ async fn answer(monitor: &Monitor, query: NodeQuery) -> Option<Vec<u8>> {
                 run_blocking(move || LocalAgents::new(&agents).local_failures(agent.as_deref(), MAX_FAILED_AGENTS))
                     .await;
             json(&Vec::from_iter(groups.into_iter().filter_map(failure_group)))
+        }
+        NodeQuery::WaitingCalls { agent } => {
+            json(&monitor.serving()?.agents.registry().local.effect_health.failures_towards(&agent, MAX_WAITING_CALLS))
         }
         NodeQuery::FailureCount => {
             let agents = monitor.serving()?.agents.clone();

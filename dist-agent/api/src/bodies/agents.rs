@@ -161,7 +161,14 @@ answers! {
         quota?: String, module: String, key: String,
         letters?: u64, last_reason?: String, waiting?: usize, oldest?: String,
     }
-    Effects { waiting: Vec<EffectRow>, dead_letters: Vec<EffectRow> }
+    Effects {
+        waiting: Vec<EffectRow>, dead_letters: Vec<EffectRow>,
+        /// Up to 100 agents of the same quota whose calls to this agent are being retried, as far as their nodes answer.
+        /// Only admins get them.
+        incoming?: Vec<WaitingCall>,
+    }
+    /// `agent` has the form `QUOTA/MODULE/KEY`, and lists the call among its own effects.
+    WaitingCall { agent: String, reason: String }
     DeadLetters { dead_letters: Vec<EffectRow> }
     #[schemars(rename = "Effect")]
     EffectRow {

@@ -19,6 +19,9 @@ pub(crate) use self::follow_ups::{Bound, FollowUps, Linked, TimerCall};
 /// time*, a shard's own clock, which advances only with the shard's log entries.
 pub(crate) const EFFECT_LIFETIME: Duration = Duration::from_secs(10);
 
+/// Precedes the agent in the name of a lane of callbacks.
+pub(crate) const FOLLOW_UP_LANE: &str = "answer:";
+
 rafted_value::messages! {
     /// The kind of an effect, with its target.
     #[derive(Eq)]

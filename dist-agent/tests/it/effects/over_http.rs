@@ -52,6 +52,8 @@ fn an_operator_sees_each_effect_and_sends_drops_or_gives_up_a_single_one() {
     wait_for_health(&cluster, true);
 
     let waiting = effect(&cluster, "/waiting/0", "quota");
+    let at_target = ctl(cluster.client(0), "effects q account eve").1;
+    assert!(at_target.contains("q/account/ann") && at_target.contains("quota"), "{at_target}");
     assert!(ctl(cluster.client(0), "effects q").1.contains("a command to q/account/eve"));
     let (id, table) = (waiting["id"].as_str().unwrap(), ctl(cluster.client(0), "effects q account ann").1);
     assert!(table.contains(id) && table.contains(r#"{"credit":30}"#), "{table}");

@@ -9,8 +9,8 @@ use rafted_value::LogTime;
 
 use crate::config::{AgentsConfig, DEFAULT_SINK_BACKLOG_BYTES};
 use crate::state_machine::size_warning::NearLimit;
-use crate::stored::effects::dead_letter;
 use crate::stored::effects::outbox::Outbox;
+use crate::stored::effects::{FOLLOW_UP_LANE, dead_letter};
 
 /// Routine refusals (`dead_letter.rs`) are reported until there has been none for this long.
 const REFUSALS_REPORTED_FOR: Duration = Duration::from_secs(3_600);
@@ -105,6 +105,15 @@ impl EffectHealth {
         let failures = self.failures.lock();
         let own = failures.range((Arc::from(agent), Arc::default())..).take_while(|((from, _), _)| **from == *agent);
         own.map(|((_, target), reason)| (target.to_string(), reason.clone())).collect()
+    }
+
+    /// Returns up to `limit` agents of the same quota whose calls to `agent` are being retried, each with the reason.
+    pub fn failures_towards(&self, agent: &str, limit: usize) -> Vec<(String, String)> {
+        let (failures, quota) = (self.failures.lock(), &agent[..agent.find('/').map_or(0, |at| at + 1)]);
+        let own =
+            failures.range((Arc::from(quota), Arc::default())..).take_while(|((from, _), _)| from.starts_with(quota));
+        let found = own.filter(|((_, lane), _)| lane.strip_prefix(FOLLOW_UP_LANE).unwrap_or(lane) == agent);
+        found.take(limit).map(|((from, _), reason)| (from.to_string(), reason.clone())).collect()
     }
 
     /// Counts an agent's new routine refusals, and the ones that it has dropped.

@@ -14,7 +14,7 @@
 
 use rafted_value::LogTime;
 
-use super::EffectKind;
+use super::{EffectKind, FOLLOW_UP_LANE};
 
 rafted_value::messages! {
     /// A command, encoded in one version of its module.
@@ -143,7 +143,7 @@ impl EffectKind {
     }
 
     fn qualified(&self, agent: String) -> String {
-        if self.is_follow_up() { format!("answer:{agent}") } else { agent }
+        if self.is_follow_up() { format!("{FOLLOW_UP_LANE}{agent}") } else { agent }
     }
 
     pub(crate) fn follow_ups(&self) -> &FollowUps {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use axum::extract::State;
 use base64::Engine as _;
 use dist_agent_api::Code;
-use dist_agent_api::bodies::{AgentRow, DeadLetters, Dropped, EffectRow, Effects, GivenUp, Sent};
+use dist_agent_api::bodies::{AgentRow, DeadLetters, Dropped, EffectRow, Effects, GivenUp, Sent, WaitingCall};
 use dist_agent_core::agents::Outboxes;
 use dist_agent_core::caller::Caller;
 use dist_agent_core::error::AgentError;
@@ -17,6 +17,7 @@ use dist_agent_core::stored::effects::EffectKind;
 use dist_agent_core::stored::effects::dead_letter::NO_ROOM;
 use dist_agent_core::stored::effects::outbox::{EffectId, Outbox, PendingEffect};
 use dist_agent_core::stored::message::{AgentReply, Repair};
+use futures_util::future::OptionFuture;
 use serde::Deserialize;
 
 use crate::node::http::Shared;
@@ -43,7 +44,7 @@ impl AllLetters {
     }
 }
 
-/// Lists the waiting effects and the dead letters, both as of the same moment.
+/// Lists the waiting effects and the dead letters, both as of the same moment, and the calls that wait for the agent.
 pub(in crate::node::http) async fn list(
     State(shared): State<Shared>,
     ApiPath(AgentPath(id)): ApiPath<AgentPath>,
@@ -52,9 +53,16 @@ pub(in crate::node::http) async fn list(
 ) -> Result<Answer<Effects>, ApiError> {
     let (serving, id) = (shared.serving()?, id?);
     let outboxes = Outboxes::new(&serving.agents);
-    let (outbox, failures) =
-        tokio::join!(outboxes.outbox(&id, options.timeout()), outboxes.effect_failures(&id, options.timeout()));
-    let Some(outbox) = outbox? else { return Answer::json(&Effects::default()) };
+    // Only an admin may make all nodes work.
+    let incoming = caller.is_admin().then(|| shared.monitor.waiting_calls(&serving, id.as_stored(), options.timeout()));
+    let (outbox, failures, incoming) = tokio::join!(
+        outboxes.outbox(&id, options.timeout()),
+        outboxes.effect_failures(&id, options.timeout()),
+        OptionFuture::from(incoming)
+    );
+    let call = |(agent, reason)| WaitingCall { agent, reason };
+    let incoming = Some(Vec::from_iter(incoming.into_iter().flatten().map(call))).filter(|calls| !calls.is_empty());
+    let Some(outbox) = outbox? else { return Answer::json(&Effects { incoming, ..Effects::default() }) };
     let mut reasons = BTreeMap::from_iter(failures);
     let waiting = |PendingEffect { serial, kind, .. }: &PendingEffect| {
         let first = reasons.insert(kind.lane(), "an earlier effect to this target goes first".to_owned());
@@ -71,7 +79,7 @@ pub(in crate::node::http) async fn list(
         )
     };
     let waiting = outbox.waiting.iter().map(waiting).collect();
-    Answer::json(&Effects { waiting, dead_letters: letters((&shared, &id), &caller, &outbox) })
+    Answer::json(&Effects { waiting, dead_letters: letters((&shared, &id), &caller, &outbox), incoming })
 }
 
 pub(in crate::node::http) async fn list_letters(

@@ -259,6 +259,7 @@ const collections = (names) => p.told(`v1/agents/${path(...names)}`)?.collection
 const outbox = (names) => known(`v1/agents/${path(...names)}/effects`, (its) => [
 	effects("Dead letters", its.dead_letters, names, ["Resend", "Drop"]),
 	effects("Waiting effects", its.waiting, names, ["Give up"]),
+	its.incoming && card("Calls that wait for this agent", "", table("Waiting calls", [text("agent"), text("reason")], its.incoming, undefined, ({ agent }) => agent)),
 ]);
 
 const agent = (...names) => [budget, agentState, messages, collections, outbox, failures, timeline].map((part) => part(names));
