@@ -1,4 +1,4 @@
-//! Takes a backup of the cluster under test, and restores it into an empty cluster.
+//! Takes backups of the cluster under test, and restores them into empty clusters.
 
 use std::{
     net::SocketAddr,
@@ -8,6 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use serde_json::Value;
 
 use super::super::{
     client::Client,
@@ -19,6 +20,8 @@ use super::super::{
 use super::memory;
 
 const RESTORED_NODES: usize = 3;
+const FILE: &str = "backup";
+const REPOSITORY: &str = "points";
 
 /// The source and the location of the test's backup.
 pub struct Backup {
@@ -35,32 +38,43 @@ pub struct Backup {
 impl Backup {
     /// Takes the backup. It omits the counting clients' keyspace, whose many shards would take long to create again.
     pub fn save(&self) -> Result<()> {
-        std::fs::create_dir_all(&self.directory)?;
-        self.ctl(&self.http, &["backup", "--without", KEYSPACE])
+        self.ctl(&self.http, &["backup", "--without", KEYSPACE], FILE).map(drop)
     }
 
-    /// Starts an empty cluster, restores the backup, and calls `check` with a client of that cluster. The cluster has no
-    /// sinks, so it cannot disturb other workloads.
-    pub fn with_restored<T>(&self, check: impl FnOnce(&Client) -> Result<T>) -> Result<T> {
-        let (program, directory) = (self.program.clone(), self.directory.clone());
+    /// Adds a point to the test's repository, and returns its name.
+    pub fn add_point(&self) -> Result<String> {
+        let added = self.ctl(&self.http, &["--output", "json", "backups", "add", "--without", KEYSPACE], REPOSITORY)?;
+        Ok(serde_json::from_slice::<Value>(&added)?["point"].as_str().context("the point has no name")?.to_owned())
+    }
+
+    /// Starts an empty cluster, restores a point or else the backup, and calls `check` with a client of that cluster.
+    /// The cluster has no sinks, so it cannot disturb other workloads.
+    pub fn with_restored<T>(&self, point: Option<&str>, check: impl FnOnce(&Client) -> Result<T>) -> Result<T> {
+        let (program, directory) = (self.program.clone(), self.directory.join(point.unwrap_or("whole")));
+        std::fs::create_dir_all(&directory)?;
         let sizes = self.max_memory.clone();
         let environment: Environment = Arc::new(move |node| Vec::from_iter(memory::variable(&sizes, node)));
         let setup = Setup { program, directory, memory: false, flags: Vec::new(), environment: Some(environment) };
         let mut nodes = Nodes::new(setup, &ports::addresses(RESTORED_NODES, None, None)?, RESTORED_NODES);
-        let client = Client::new(nodes.http()).cancel_when(signals::interrupted);
-        let restored =
-            nodes.start(&NodeSelection::All, &client).and_then(|()| self.ctl(&nodes.http(), &["restore", "--go-live"]));
+        let http = nodes.http();
+        let client = Client::new(http.clone()).cancel_when(signals::interrupted);
+        let arguments = Vec::from_iter(
+            ["restore", "--go-live"].into_iter().chain(point.into_iter().flat_map(|it| ["--point", it])),
+        );
+        let restore = || self.ctl(&http, &arguments, if point.is_some() { REPOSITORY } else { FILE });
+        let restored = nodes.start(&NodeSelection::All, &client).and_then(|()| restore()).map(drop);
         let checked = restored.and_then(|()| check(&client));
         nodes.stop_all();
         checked.context("after a restore into an empty cluster")
     }
 
-    fn ctl(&self, nodes: &[(String, SocketAddr)], arguments: &[&str]) -> Result<()> {
+    fn ctl(&self, nodes: &[(String, SocketAddr)], arguments: &[&str], file: &str) -> Result<Vec<u8>> {
+        std::fs::create_dir_all(&self.directory)?;
         let mut ctl = ctl(&self.program, nodes);
-        ctl.args(arguments).arg(self.directory.join("backup"));
+        ctl.args(arguments).arg(self.directory.join(file));
         let output = ctl.output().context("cannot run `ctl`")?;
-        ensure!(output.status.success(), "`ctl {}` failed: {}", arguments[0], String::from_utf8_lossy(&output.stderr));
-        Ok(())
+        ensure!(output.status.success(), "`ctl` {arguments:?} failed: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(output.stdout)
     }
 }
 

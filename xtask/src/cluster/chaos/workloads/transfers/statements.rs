@@ -55,7 +55,7 @@ pub fn run(run: &Run<'_>) -> Result<String> {
     let (orders, books) = (orders.into_inner(), read_books(run, run.client)?);
     books.check(&orders, orders.len())?;
     run.replicated.lock().extend([&payer(0), &payer(1), FICKLE].map(path));
-    let restored = run.backup.with_restored(|client| {
+    let restored = run.backup.with_restored(None, |client| {
         let restored = read_books(run, client)?;
         restored.check(&orders, before_backup)?;
         let in_flight = restored.ended_after_restore(&books)?;
