@@ -52,6 +52,12 @@ pub enum Side {
     HttpPaced,
     /// The `dist-agent` program, with its log on disk: chat histories over HTTP.
     HttpChats,
+    /// The `dist-agent` program, with its log on disk: transfers between agents over HTTP.
+    HttpAccounts,
+    /// Transfers in etcd.
+    EtcdAccounts,
+    /// Transfers in PostgreSQL with a synchronous standby. The client has this number of connections.
+    PostgresAccounts { connections: usize },
     /// Like `HttpZones`, with counters that are written in Python.
     PythonCounters,
     /// Like `HttpChats`, with lists that are written in Python.
@@ -175,7 +181,10 @@ impl Cluster {
                 let server = databases::postgres(data.path(), address, connections)?;
                 database(Protocol::Postgres, &server, address, connections)?
             }
-            Side::PostgresChats { connections } => replicated_postgres(data.path(), connections)?,
+            Side::PostgresChats { connections } => replicated(Protocol::PostgresChats, data.path(), connections)?,
+            Side::PostgresAccounts { connections } => replicated(Protocol::PostgresAccounts, data.path(), connections)?,
+            Side::HttpAccounts => http(Protocol::HttpAccounts, tls, Some(data.path()), layout)?,
+            Side::EtcdAccounts => etcd(Protocol::EtcdAccounts, data.path(), layout)?,
             Side::Redis { connections } => {
                 let address = free_tcp_address()?;
                 database(Protocol::Redis, &databases::redis(data.path(), address), address, connections)?
@@ -467,12 +476,12 @@ fn database(
     Ok((Peer::spawn(protocol, Role::Client, &client)?.0, vec![node]))
 }
 
-/// Starts PostgreSQL, its synchronous standby, and the client for chat histories.
-fn replicated_postgres(data: &Path, connections: usize) -> Result<(Peer, Vec<Node>)> {
+/// Starts PostgreSQL, its synchronous standby, and a client.
+fn replicated(protocol: Protocol, data: &Path, connections: usize) -> Result<(Peer, Vec<Node>)> {
     let addresses = distinct(2, free_tcp_address)?;
     let [primary, standby] = databases::postgres_with_standby(data, [addresses[0], addresses[1]], connections)?;
     let standby = watch(&standby[0], &standby[1..], addresses[1], "INT")?;
-    let (client, mut nodes) = database(Protocol::PostgresChats, &primary, addresses[0], connections)?;
+    let (client, mut nodes) = database(protocol, &primary, addresses[0], connections)?;
     nodes.push(standby);
     Ok((client, nodes))
 }

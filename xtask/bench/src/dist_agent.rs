@@ -2,10 +2,12 @@
 //! compared with calls through the library and with etcd. Further rows of the result table measure activations (the
 //! creation of agents), the memory of an idle agent, and the cost of running many timeouts at once. Agents can set
 //! timeouts, and the nodes run the due timeouts at a fixed interval. Each such run is a *tick*. A *round* is one timed
-//! run of a workload. The submodules measure budgets, chats, idempotency keys, and the delay that readers cause.
+//! run of a workload. The submodules measure budgets, chats, transfers, idempotency keys, and the delay that readers
+//! cause.
 
 mod http_commands;
 mod chats;
+mod transfers;
 mod python;
 mod comparisons;
 mod budgets;
@@ -75,7 +77,7 @@ type Group = fn(&Options, &Path) -> Result<Vec<Row>>;
 pub fn measure(options: &Options) -> Result<Vec<Row>> {
     let tls = tempfile::tempdir().context("cannot create a folder for certificates")?;
     protocols::make_certificates(tls.path(), &NODES)?;
-    let groups: [(&[&str], Group); 19] = [
+    let groups: [(&[&str], Group); 20] = [
         (&COMMAND, command),
         (&ACTIVATE, activate),
         (&AGENT, agent),
@@ -90,6 +92,7 @@ pub fn measure(options: &Options) -> Result<Vec<Row>> {
         (budgets::LARGE.as_flattened(), budgets::large),
         (&[names_of(&chats::PAGES), names_of(&chats::APPENDS)].concat(), chats::measure),
         (&[names_of(&python::COUNTERS), names_of(&python::CHATS)].concat(), python::measure),
+        (&names_of(&transfers::TRANSFERS), transfers::measure),
         (&orders::NAMES, orders::measure),
         (&readers::QUERY_ALL, readers::query_all),
         (&readers::WATCHES, readers::watches),

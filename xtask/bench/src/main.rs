@@ -126,7 +126,8 @@ const DIST_AGENT_COMMANDS: [&str; 2] = ["node", "ctl"];
 
 fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|first| DIST_AGENT_COMMANDS.iter().any(|command| first == *command)) {
-        return searches::program::with_orders(::dist_agent::Node::builder().built_in_modules()).main();
+        let node = ::dist_agent::Node::builder().built_in_modules().agent::<protocols::Wallet>();
+        return searches::program::with_orders(node).main();
     }
     let cli = Cli::parse();
     let done = match cli.peer {

@@ -20,6 +20,7 @@ mod pool;
 mod zones;
 mod listeners;
 mod chat_load;
+mod transfer_load;
 mod budget_load;
 mod fleet;
 mod workers;
@@ -34,7 +35,7 @@ mod streams;
 mod tcp;
 mod tls;
 
-pub use self::http::{BATCH_COMMANDS, requests};
+pub use self::http::{BATCH_COMMANDS, requests, wallets::Wallet};
 pub use agents::methods::{FILL_ROWS, ROW_BYTES};
 pub use agents::{AGENTS, QUOTA, TICK, key};
 pub use postgres::selects;
@@ -164,6 +165,12 @@ pub enum Protocol {
     HttpChats,
     /// A client that keeps chat histories in PostgreSQL
     PostgresChats,
+    /// An HTTP client that moves money between agents
+    HttpAccounts,
+    /// A client that moves money in PostgreSQL
+    PostgresAccounts,
+    /// A client that moves money in etcd
+    EtcdAccounts,
     /// A client that keeps budgets in PostgreSQL
     Postgres,
     /// A client that keeps budgets in Redis
@@ -231,6 +238,9 @@ pub fn run(options: PeerOptions) -> Result<()> {
                 | Protocol::HttpListeners
                 | Protocol::HttpChats
                 | Protocol::PostgresChats
+                | Protocol::HttpAccounts
+                | Protocol::PostgresAccounts
+                | Protocol::EtcdAccounts
                 | Protocol::Postgres
                 | Protocol::Redis,
             ) => bail!("this protocol has no server of its own"),
@@ -254,6 +264,11 @@ pub fn run(options: PeerOptions) -> Result<()> {
             (Role::Client, Protocol::HttpListeners) => listeners::run(http::topics::connect(&options).await?).await,
             (Role::Client, Protocol::HttpChats) => chat_load::run(http::chats::connect(&options).await?).await,
             (Role::Client, Protocol::PostgresChats) => chat_load::run(postgres::chats::connect(&options).await?).await,
+            (Role::Client, Protocol::HttpAccounts) => transfer_load::run(http::wallets::connect(&options).await?).await,
+            (Role::Client, Protocol::PostgresAccounts) => {
+                transfer_load::run(postgres::accounts::connect(&options).await?).await
+            }
+            (Role::Client, Protocol::EtcdAccounts) => transfer_load::run(etcd::connect(&options).await?).await,
             (Role::Client, Protocol::Postgres) => budget_load::run(postgres::connect(&options).await?).await,
             (Role::Client, Protocol::Redis) => budget_load::run(redis::connect(&options).await?).await,
         }
@@ -270,6 +285,7 @@ fn runtime(options: &PeerOptions) -> io::Result<Runtime> {
         Protocol::Etcd | Protocol::EtcdZones | Protocol::Http | Protocol::HttpZones | Protocol::HttpKeys => true,
         Protocol::HttpBudgets | Protocol::HttpPaced | Protocol::Postgres | Protocol::Redis => true,
         Protocol::HttpListeners | Protocol::HttpChats | Protocol::PostgresChats => true,
+        Protocol::HttpAccounts | Protocol::PostgresAccounts | Protocol::EtcdAccounts => true,
         Protocol::Agents | Protocol::AgentsInMemory if agents::has_one_thread() => {
             // Use the same runtime settings as a node of the `dist-agent` program.
             return Builder::new_multi_thread().worker_threads(1).enable_all().build();

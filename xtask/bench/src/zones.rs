@@ -2,6 +2,8 @@
 //! nodes passes through relays in this process, which delay it. A client reaches its node without delay, as if both
 //! were in the same zone.
 
+mod sales;
+
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -136,26 +138,38 @@ impl System {
 
     /// Runs a round in which `tasks` clients send to these nodes. Also returns how many cores the relay has used.
     fn round(&mut self, options: &Options, label: &str, nodes: &[usize], tasks: usize) -> Result<(Round, f64)> {
-        let warm_up = if tasks == 1 { WARM_UP } else { LONG_WARM_UP };
-        let measure = Duration::from_secs_f64(options.seconds);
-        let work = Work { kind: Kind::Write, bytes: BYTES, tasks, warm_up, measure };
         let prefix = format!("at {} ", nodes.iter().map(usize::to_string).collect::<Vec<_>>().join(","));
+        self.round_with(options, label, &prefix, tasks)
+    }
+
+    /// Like `round`, with the words that precede the client's command `work`.
+    fn round_with(&mut self, options: &Options, label: &str, prefix: &str, tasks: usize) -> Result<(Round, f64)> {
+        let work = work(options, tasks);
         let (cores, mut relay_cores) = (busy_time().map_or(1, |(_, cores)| cores), 0.0);
         options.name_profile(label);
         let round = undisturbed(options, || {
             // Attribute all CPU time of this process to the relays, because it does little else during a round.
             let (start, cpu) = (Instant::now(), own_cpu_time());
-            let (round, _) = self.cluster.round_with(&prefix, work)?;
+            let (round, _) = self.cluster.round_with(prefix, work)?;
             relay_cores = (own_cpu_time() - cpu).div_duration_f64(start.elapsed());
             Ok(Round { foreign_share: round.foreign_share - relay_cores / cores as f64, ..round })
         })?;
-        println!("  {}, {label}, nodes {nodes:?}: {}", self.name, describe(&round));
+        println!("  {}, {label}, {}: {}", self.name, prefix.trim_end(), describe(&round));
         Ok((round, relay_cores))
     }
 }
 
+fn work(options: &Options, tasks: usize) -> Work {
+    let warm_up = if tasks == 1 { WARM_UP } else { LONG_WARM_UP };
+    Work { kind: Kind::Write, bytes: BYTES, tasks, warm_up, measure: Duration::from_secs_f64(options.seconds) }
+}
+
 /// Measures all rows.
 pub fn measure(options: &Options) -> Result<Vec<Row>> {
+    Ok([commands(options)?, sales::measure(options)?].concat())
+}
+
+fn commands(options: &Options) -> Result<Vec<Row>> {
     let names: Vec<_> = ROWS.iter().map(|(name, ..)| *name).chain([ROUND_TRIP_ROW]).collect();
     if !options.selects(&names) {
         return Ok(Vec::new());

@@ -1,6 +1,8 @@
 //! A client of etcd's gRPC API: put, linearizable get, and a status request to find the leader. The few messages are
 //! encoded by hand.
 
+mod accounts;
+
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -144,18 +146,29 @@ fn take_varint(from: &mut &[u8]) -> Result<u64> {
 }
 
 /// Returns the first field with this number.
-fn field(message: &[u8], wanted: u64) -> Result<Option<Field<'_>>> {
-    let mut rest = message;
+fn field(mut message: &[u8], wanted: u64) -> Result<Option<Field<'_>>> {
+    take_field(&mut message, wanted)
+}
+
+fn bytes_fields(mut message: &[u8], wanted: u64) -> Result<Vec<&[u8]>> {
+    let mut all = Vec::new();
+    while let Some(Field::Bytes(bytes)) = take_field(&mut message, wanted)? {
+        all.push(bytes);
+    }
+    Ok(all)
+}
+
+fn take_field<'a>(rest: &mut &'a [u8], wanted: u64) -> Result<Option<Field<'a>>> {
     while !rest.is_empty() {
-        let tag = take_varint(&mut rest)?;
+        let tag = take_varint(rest)?;
         let found = match tag & 7 {
-            VARINT => Field::Number(take_varint(&mut rest)?),
+            VARINT => Field::Number(take_varint(rest)?),
             BYTES => {
-                let length = take_varint(&mut rest)?;
-                Field::Bytes(take(&mut rest, usize::try_from(length)?)?)
+                let length = take_varint(rest)?;
+                Field::Bytes(take(rest, usize::try_from(length)?)?)
             }
-            FIXED_64 => Field::Bytes(take(&mut rest, 8)?),
-            FIXED_32 => Field::Bytes(take(&mut rest, 4)?),
+            FIXED_64 => Field::Bytes(take(rest, 8)?),
+            FIXED_32 => Field::Bytes(take(rest, 4)?),
             other => bail!("a field has the unknown wire type {other}"),
         };
         if tag >> 3 == wanted {

@@ -3,6 +3,7 @@
 //! client.
 
 pub mod chats;
+pub mod wallets;
 pub mod paced;
 pub mod topics;
 pub mod requests;
@@ -143,14 +144,19 @@ impl Nodes {
 
     /// Puts all agents into one shard, which has a replica on every node.
     async fn use_one_shard(&self) -> Result<()> {
+        self.use_shards(1, &format!("/v1/agents/{QUOTA}/counter/{}", key(0))).await
+    }
+
+    /// Sets the number of the agents' shards, and waits until the agent at the path `agent` has a replica on every node.
+    async fn use_shards(&self, shards: u64, agent: &str) -> Result<()> {
         let (path, replicas) = (format!("/v1/keyspaces/{AGENTS_KEYSPACE}"), self.inner.addresses.len());
-        let policy = json!({ "min_shards": 1, "max_shards": 1, "replicas": replicas }).to_string();
+        let policy = json!({ "min_shards": shards, "max_shards": shards, "replicas": replicas }).to_string();
         self.put(&request("PUT", &path, JSON, policy.as_bytes()), 204).await?;
         let start = Instant::now();
         loop {
-            let (keyspace, agent) = (self.get(&path).await?, self.first_agent().await?);
+            let (keyspace, agent) = (self.get(&path).await?, self.get(agent).await?);
             let is_everywhere = agent["replicas"].as_array().is_some_and(|nodes| nodes.len() == replicas);
-            if keyspace["shards"] == 1 && keyspace["moves"] == 0 && is_everywhere {
+            if keyspace["shards"] == shards && keyspace["moves"] == 0 && is_everywhere {
                 return Ok(());
             }
             ensure!(start.elapsed() < WAIT_LIMIT, "{policy} is not reached after {WAIT_LIMIT:?}: {keyspace}, {agent}");

@@ -1,6 +1,7 @@
 //! A client that keeps budgets in PostgreSQL. It implements a minimal subset of the wire protocol, version 3.0. A
 //! message has one byte for its type, four bytes for its length, and a body.
 
+pub mod accounts;
 pub mod chats;
 pub mod selects;
 
@@ -71,6 +72,22 @@ impl Budgets for Postgres {
     async fn used(&self, budget: u64) -> Result<u64> {
         select_number(&self.0, budget, &format!("SELECT used FROM budgets WHERE id = {budget}")).await
     }
+}
+
+/// Runs a prepared statement with binary parameters. Its result must have the tag `expected`.
+async fn execute(pool: &Pool, caller: u64, statement: &str, parameters: &[&[u8]], expected: &str) -> Result<()> {
+    let mut bind = format!("\0{statement}\0\0\x01\0\x01").into_bytes();
+    bind.extend((parameters.len() as u16).to_be_bytes());
+    for parameter in parameters {
+        bind.extend((parameter.len() as u32).to_be_bytes());
+        bind.extend_from_slice(parameter);
+    }
+    bind.extend([0, 0]);
+    let request = [&message(b'B', &bind), EXECUTE, SYNC].concat();
+    let mut connection = pool.connection(caller).await;
+    let tag = String::from_utf8_lossy(exchange(&mut connection, &request, COMMAND_COMPLETE).await?);
+    ensure!(tag.trim_end_matches('\0') == expected, "PostgreSQL answered {tag:?} instead of {expected:?}");
+    Ok(())
 }
 
 /// Runs a query whose result is one number.

@@ -1,8 +1,8 @@
 //! Keeps chat histories in one table. All chats share one sequence of numbers, so an append is a single `INSERT`.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 
-use super::{COMMAND_COMPLETE, EXECUTE, SYNC, exchange, message, open, query, select_number};
+use super::{COMMAND_COMPLETE, exchange, execute, open, query, select_number};
 use crate::protocols::PeerOptions;
 use crate::protocols::chat_load::{Chats, FIRST_MESSAGES, PAGE_MESSAGES};
 use crate::protocols::pool::Pool;
@@ -26,36 +26,18 @@ pub async fn connect(options: &PeerOptions) -> Result<Table> {
     Ok(Table(Pool::open(options, |address| open(address, &setup)).await?))
 }
 
-impl Table {
-    /// Runs a prepared statement with binary parameters. Its result must have the tag `expected`.
-    async fn execute(&self, caller: u64, statement: &str, parameters: &[&[u8]], expected: &str) -> Result<()> {
-        let mut bind = format!("\0{statement}\0\0\x01\0\x01").into_bytes();
-        bind.extend((parameters.len() as u16).to_be_bytes());
-        for parameter in parameters {
-            bind.extend((parameter.len() as u32).to_be_bytes());
-            bind.extend_from_slice(parameter);
-        }
-        bind.extend([0, 0]);
-        let request = [&message(b'B', &bind), EXECUTE, SYNC].concat();
-        let mut connection = self.0.connection(caller).await;
-        let tag = String::from_utf8_lossy(exchange(&mut connection, &request, COMMAND_COMPLETE).await?);
-        ensure!(tag.trim_end_matches('\0') == expected, "PostgreSQL answered {tag:?} instead of {expected:?}");
-        Ok(())
-    }
-}
-
 impl Chats for Table {
     async fn append(&self, caller: u64, chat: u64, number: Option<u64>, text: &str) -> Result<()> {
         let (chat, text) = (chat.to_be_bytes(), text.as_bytes());
         match number {
-            Some(number) => self.execute(caller, "fill", &[&chat, &number.to_be_bytes(), text], "INSERT 0 1").await,
-            None => self.execute(caller, "append", &[&chat, text], "INSERT 0 1").await,
+            Some(number) => execute(&self.0, caller, "fill", &[&chat, &number.to_be_bytes(), text], "INSERT 0 1").await,
+            None => execute(&self.0, caller, "append", &[&chat, text], "INSERT 0 1").await,
         }
     }
 
     async fn page(&self, caller: u64, chat: u64, before: u64) -> Result<()> {
         let expected = format!("SELECT {PAGE_MESSAGES}");
-        self.execute(caller, "page", &[&chat.to_be_bytes(), &before.to_be_bytes()], &expected).await
+        execute(&self.0, caller, "page", &[&chat.to_be_bytes(), &before.to_be_bytes()], &expected).await
     }
 
     async fn count(&self, chat: u64) -> Result<u64> {
