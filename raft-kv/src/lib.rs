@@ -6,6 +6,17 @@
 //! [Guarantees]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/guarantees.md
 #![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
 
+/// Whether the simulation has planted this bug (`test_switches.rs`).
+macro_rules! is_planted {
+    ($bug:ident) => {{
+        #[cfg(feature = "test-switches")]
+        let is_planted = crate::test_switches::TestSwitch::$bug.is_enabled();
+        #[cfg(not(feature = "test-switches"))]
+        let is_planted = false;
+        is_planted
+    }};
+}
+
 mod released;
 #[doc(hidden)]
 pub mod salvage;

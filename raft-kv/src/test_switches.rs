@@ -8,7 +8,7 @@ const SHORT_PAGE_ENTRIES: usize = 8;
 
 thread_local! {
     /// One bit for each switch.
-    static ENABLED: Cell<u8> = const { Cell::new(0) };
+    static ENABLED: Cell<u16> = const { Cell::new(0) };
     /// The replay rules that an entry on this thread has lacked, and whether each is forced.
     static RULES: RefCell<BTreeMap<&'static str, bool>> = RefCell::default();
 }
@@ -25,6 +25,22 @@ pub enum TestSwitch {
     ReturnStrays,
     /// A bug: the merge of the shards' pages ignores an unfinished page that is empty.
     IgnoreEmptyPages,
+    /// A bug: a replica checks only that it serves the first key of a hop.
+    CheckFirstKey,
+    /// A bug: an unlock runs its command with the present log time.
+    UnlockAtPresentTime,
+    /// A bug: a command that only finishes earlier work passes a lock.
+    FinishPastLocks,
+    /// A bug: a later step keeps its slow result for the next run, in which its command may differ.
+    KeepLateSteps,
+    /// A bug: a trial has the local side effects of a real run.
+    PublishTrials,
+    /// A bug: a driver drops its locks after a hop's timeout.
+    UnlockAfterTimeout,
+    /// A bug: a driver unlocks the root's shard before the others.
+    UnlockRootFirst,
+    /// A bug: a driver reports a failure although it has lost a lock.
+    IgnoreLostLocks,
 }
 
 impl TestSwitch {

@@ -215,7 +215,7 @@ pub use crate::{
 #[cfg(any(test, feature = "test-store"))]
 pub use crate::{
     replica::claims::plant_stale_terms, storage::snapshot::early_flush::plant_early_flush,
-    value::recording::record_commands,
+    value::decider::progress::seem_slow, value::recording::record_commands,
 };
 
 // Used by the code that the macro `messages!` generates.

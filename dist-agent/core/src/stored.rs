@@ -2,7 +2,7 @@
 //! user's type. **Never reorder the variants or fields of these types**, because their order is their encoding.
 #![allow(missing_docs, reason = "public only for the node")]
 
-mod kept_refusals;
+pub(crate) mod kept_refusals;
 pub mod command;
 pub mod message;
 pub mod conversion;

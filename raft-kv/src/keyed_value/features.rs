@@ -205,8 +205,8 @@ pub trait Transactions<K: KeyedValue> {
     }
 
     /// A step that [`Decided::WithSteps`](crate::Decided::WithSteps) has added has failed with `reply`. Returns the
-    /// reply for the caller's command.
-    fn passed_on(&self, key: &str, reply: K::Reply) -> K::Reply {
+    /// reply for the caller's command. `kind` is its [`Recorder::refusal`].
+    fn passed_on(&self, key: &str, reply: K::Reply, kind: &mut Option<std::num::NonZeroU8>) -> K::Reply {
         reply
     }
 }

@@ -45,6 +45,14 @@ impl<K: KeyedValue> Driver<K> {
         let (last, mut by_shard) = (keys.last().and_then(shard_of), BTreeMap::<_, Vec<_>>::new());
         keys.into_iter().for_each(|key| by_shard.entry(shard_of(&key)).or_default().push(key));
         let keys = by_shard.remove(&last).unwrap_or_default();
+        if commits && is_planted!(UnlockRootFirst) {
+            self.unlock_in_order(
+                Unlock { attempt, keys: keys.clone(), commits, receipt: receipt.clone() },
+                true,
+                limit,
+            )
+            .await?;
+        }
         let others = by_shard.into_values().map(|keys| Unlock { attempt, keys, commits, receipt: None });
         let others = Vec::from_iter(others.map(|unlock| self.unlock_in_order(unlock, true, limit)));
         let found: Vec<bool> = stream::iter(others).buffer_unordered(MAX_SHARDS_AT_ONCE).try_collect().await?;

@@ -140,7 +140,10 @@ impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
                 {
                     Ok(Decision::Later)
                 }
-                ShardCommand::Run(run) if contention.is_locked(&run.key) || contention.blocks(id, &run.key) => {
+                ShardCommand::Run(run)
+                    if (contention.is_locked(&run.key) && !super::locks::passes_locks::<K>(&run.command))
+                        || contention.blocks(id, &run.key) =>
+                {
                     Ok(contention.wait(&run))
                 }
                 ShardCommand::Run(_) if is_parked && loaded_bytes > MAX_LOADED_BYTES => Ok(Decision::Later),

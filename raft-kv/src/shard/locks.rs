@@ -12,7 +12,7 @@ use rafted_value::{LogTime, Table, Wire, decode, encode_to_vec};
 use super::row_store::RowStore;
 use super::transaction_messages::{Attempt, Unlock};
 use crate::hash::{HashRange, KeyHash};
-use crate::keyed_value::KeyResult;
+use crate::keyed_value::{KeyResult, KeyedValue};
 use crate::rows::layout::Space;
 
 /// The length of a row's key before the user's key: the space and the hash.
@@ -170,6 +170,11 @@ impl<'a> Locks<'a> {
         let (start, end) = space.range(range);
         if self.is_empty() { Vec::new() } else { self.0.range(&start, &end).collect() }
     }
+}
+
+/// No command passes a lock, except by a planted bug.
+pub(super) fn passes_locks<K: KeyedValue>(command: &K::Command) -> bool {
+    is_planted!(FinishPastLocks) && K::REQUESTS.finishes_work(command)
 }
 
 /// Encodes a type of this crate that contains only numbers, text and bytes.

@@ -7,7 +7,7 @@ use super::archive::Key;
 use super::commit::Change;
 use super::erasing::{hides_deleted_keys, is_being_erased};
 use super::history_messages::KeepHistory;
-use super::locks::Locks;
+use super::locks::{Locks, passes_locks};
 use super::message::{Precondition, Refused, Removed, Reply, Run, ShardReply, StagedRows, clamp_limit};
 use super::moves::{Moved, Tracker};
 use super::requests::{KeptReply, KeyRequests, Mark, Named, Position, RequestCells as _, RequestId, Rules, window_of};
@@ -62,7 +62,8 @@ impl<K: KeyedValue> Shard<K> {
                     .as_ref()
                     .is_some_and(|(named, _, rules)| rules.gives_receipt(named) || rules.gives_window_rows(named))
                 || self.cells.get(hash, key).is_none_or(|record| record.has_rows()));
-        if must_wait || is_being_erased::<K>(&self.rows, &self.moves, key) || Locks::of(&self.rows).has(key) {
+        let is_locked = Locks::of(&self.rows).has(key) && !passes_locks::<K>(&command);
+        if must_wait || is_locked || is_being_erased::<K>(&self.rows, &self.moves, key) {
             return (Moved::WAIT.into(), false);
         }
         self.cells.forget_idle(now, FORGOTTEN_PER_COMMAND);

@@ -142,9 +142,7 @@ impl Reader<'_> {
                 self.table.fail(&"an entry of an index is malformed");
                 break;
             };
-            let is_served = self.served.contains(KeyHash::of(key));
-            #[cfg(feature = "test-switches")]
-            let is_served = is_served || crate::test_switches::TestSwitch::ReturnStrays.is_enabled();
+            let is_served = self.served.contains(KeyHash::of(key)) || is_planted!(ReturnStrays);
             if is_served && (self.is_live)(key) {
                 let hit = |answer| Hit { position: position.to_vec(), key_bytes: key.len() as u32, answer };
                 let hit = match wanted {

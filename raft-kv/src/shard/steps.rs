@@ -46,6 +46,7 @@ impl Postponed {
     /// Returns `context` as it was in the step's hop.
     fn context<'a>(&self, context: &Context<'a>) -> Context<'a> {
         let (version, time, term, index) = self.entry;
+        let time = if is_planted!(UnlockAtPresentTime) { context.log_time().as_millis() } else { time };
         context.with_version(version).with_log_time(LogTime::from_millis(time)).with_term(term).with_index(index)
     }
 
@@ -82,7 +83,8 @@ impl<'a, K: KeyedValue> Trial<'a, K> {
         Run { key, command, .. }: Run<K::Command>,
     ) -> (Outcome<(), K::Reply>, Option<NonZeroU8>) {
         self.seed = step.seed;
-        let context = step.context(context).with_trial().with_table(self.table, step.seed);
+        let context = step.context(context).with_table(self.table, step.seed);
+        let context = if is_planted!(PublishTrials) { context } else { context.with_trial() };
         let value = match &self.next {
             Next::Keep => self.stored,
             Next::Set(value) => Some(value),

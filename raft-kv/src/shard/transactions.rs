@@ -97,7 +97,8 @@ impl<K: KeyedValue> Transacting<'_, K> {
         if results.iter().any(|step| hop.held.contains(&step.key) && is_lost(&step.key)) {
             return ended(HopEnd::TooLate(now));
         }
-        results.iter().try_for_each(|step| self.check(step, hop.held.contains(&step.key)))?;
+        let mut checked = results.iter().take(if is_planted!(CheckFirstKey) { 1 } else { usize::MAX });
+        checked.try_for_each(|step| self.check(step, hop.held.contains(&step.key)))?;
         let tried = match results.first().is_some_and(|first| first.result.is_some()) {
             true => self.try_results(&mut hop, &mut results, has_failed),
             false => self.try_commands(results),
@@ -208,9 +209,9 @@ impl<K: KeyedValue> Transacting<'_, K> {
             let begin = || Trial::new(context, shard.table(), stored, &Locks::of(&shard.rows).postponed(&key));
             let trial = trials.entry(key.clone()).or_insert_with(begin);
             step.seed = shard.next_version(context.log_time()).max(trial.seed + 1);
-            let (Outcome { reply, ran, .. }, kind) = trial.run(context, &step, run);
+            let (Outcome { reply, ran, .. }, mut kind) = trial.run(context, &step, run);
             if !ran || !rules.has_succeeded(&reply) {
-                let reply = Some(if is_added { rules.passed_on(&key, reply) } else { reply });
+                let reply = Some(if is_added { rules.passed_on(&key, reply, &mut kind) } else { reply });
                 return Err(Failed { failure, reply, is_final: ran, kind });
             }
             shard.rows.assert_present(&context.with_table(shard.table(), 0), hash, stored, &trial.next);
@@ -338,6 +339,7 @@ impl<K: KeyedValue> Transacting<'_, K> {
                 has_found_all = false;
                 continue;
             };
+            debug_assert!(self.is_unchanged(&key), "the key {key:?} has changed while it was locked");
             let version = first_version.map(|first| first + at as u64);
             let steps = commits.then(|| self.locks().postponed(&key)).into_iter().flatten();
             let steps = steps.map(|step| (step, version));
@@ -350,6 +352,13 @@ impl<K: KeyedValue> Transacting<'_, K> {
             self.shard.lock_times.add(&key, lock.since, context.log_time().as_millis());
         }
         Ok(Settled::Unlocked { rest, has_found_all })
+    }
+
+    /// Whether a locked key still has the version on which its first decided command was tried.
+    fn is_unchanged(&self, key: &str) -> bool {
+        let (first, record) = (self.locks().postponed(key).into_iter().next(), self.shard.keys().find(key));
+        let both = first.filter(|step| step.result.is_none()).zip(record.load(self.shard.table(), key));
+        both.is_none_or(|(step, record)| record.version < step.seed)
     }
 
     fn locks(&self) -> Locks<'_> {

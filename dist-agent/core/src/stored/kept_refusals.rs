@@ -13,6 +13,11 @@ const EXISTS: u8 = 4;
 const FAILURE_GONE: &str =
     "the agent has failed at this command earlier, with a text that is too large or no longer kept";
 
+/// Returns the kind that a caller keeps for the refusal of an atomic call. It must not seem to be about the caller.
+pub(crate) fn of_call(kind: NonZeroU8) -> Option<NonZeroU8> {
+    NonZeroU8::new(if kind.get() == FAILED { FAILED } else { DECLINED })
+}
+
 impl AgentReply {
     /// Returns `None` unless the reply is a refusal that an idempotency key can remember.
     pub(crate) fn refusal_kind(&self) -> Option<NonZeroU8> {

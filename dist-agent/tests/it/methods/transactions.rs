@@ -272,11 +272,11 @@ async fn run_script(agents: &Agents) {
     script!(get, get, atomically, done, sleep(Duration::from_secs(1)).await);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
 async fn one_shard_and_eight_shards_run_the_script() {
     for (count, shards) in [(1, 1), (3, 8)] {
-        let site = Site::new(count, shards);
+        let site = Site::real(count, shards);
         let nodes = start(&site, shards).await;
         let client = site.client("app").await;
         Box::pin(run_script(if count == 1 { &nodes[0].agents } else { &client })).await;
@@ -306,6 +306,11 @@ async fn one_key_covers_a_transaction_and_its_refusal() {
         assert_eq!(agents.atomically((ann.balance(), bob.balance())).await, Ok((6, 1_994)));
         agents.forget(&AgentId::of(TENANT, "wallet", "ann").unwrap(), TIMEOUT).await.unwrap();
         let refused = agents.atomically((ann.credit(1), bob.debit(1_000))).run_once("refused batch").await;
+        assert!(matches!(refused, Err(AgentError::AlreadyRefused { .. })), "{refused:?}");
+        let give_back = async || ann.give_back("missing".into()).run_once("no seat").await;
+        assert_eq!(failed(give_back().await), ("missing".into(), ErrorCode::Refused));
+        agents.forget(&AgentId::of(TENANT, "wallet", "ann").unwrap(), TIMEOUT).await.unwrap();
+        let refused = give_back().await;
         assert!(matches!(refused, Err(AgentError::AlreadyRefused { .. })), "{refused:?}");
         stop_all(nodes).await;
     }
@@ -371,7 +376,17 @@ async fn an_upgrade_rejects_transactions_until_it_is_released() {
 
 #[tokio::test(start_paused = true)]
 async fn a_constantly_locked_agent_answers_queries_and_fires_timers() {
-    let site = Site::new(3, 4);
+    keep_locked(Site::new(3, 4), Duration::from_secs(1)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
+async fn a_constantly_locked_agent_also_works_in_real_time() {
+    keep_locked(Site::real(3, 4), TIMEOUT).await;
+}
+
+/// Each query must take less than `limit`.
+async fn keep_locked(site: Site, limit: Duration) {
     let nodes = start(&site, 4).await;
     let (agents, has_ended) = (&nodes[0].agents, Cell::new(false));
     let shard_of = |key: &str| nodes[0].kv.shard_of(AGENTS_KEYSPACE, &format!("{TENANT}/wallet/{key}"));
@@ -381,15 +396,14 @@ async fn a_constantly_locked_agent_answers_queries_and_fires_timers() {
     }
     let lock_again = async |_| {
         while !has_ended.get() {
-            wallet(agents, "busy").collect(vec![far.clone()], 0).await.unwrap().unwrap();
+            wallet(agents, "busy").collect(vec![far.clone()], 0).timeout(TIMEOUT).await.unwrap().unwrap();
         }
     };
     let check = async {
         wallet(agents, "busy").plan("tenant".into(), true).await.unwrap();
         let (began, busy) = (tokio::time::Instant::now(), wallet(&nodes[1].agents, "busy"));
-        eventually("three runs", true, async || busy.balance().timeout(Duration::from_secs(1)).await.unwrap() >= 3)
-            .await;
-        assert!(began.elapsed() < Duration::from_secs(6), "{:?}", began.elapsed());
+        eventually("three runs", true, async || busy.balance().timeout(limit).await.unwrap() >= 3).await;
+        assert!(began.elapsed() < 6 * limit, "{:?}", began.elapsed());
         has_ended.set(true);
     };
     join(join_all((0..8).map(lock_again)), check).await;

@@ -159,7 +159,7 @@ impl<K: KeyedValue> Transaction<K> {
                 }
                 Ok(Hopped { replies, is_repeated, end: HopEnd::Ended { failure, unlock } }) => {
                     // The root may remember the failure, but no value changes whatever becomes of this unlock.
-                    if self.unlock(Some(unlock), None).await? {
+                    if self.unlock(Some(unlock), None).await? || is_planted!(IgnoreLostLocks) {
                         return Ok(Ended { replies, failure, is_repeated });
                     }
                     lease = MAX_LEASE.min(2 * lease);
@@ -176,7 +176,7 @@ impl<K: KeyedValue> Transaction<K> {
                     let reason = "a shard's reply is lost, so the transaction may or may not commit";
                     return Err(KvError::from(UnknownOutcome::Interrupted(reason.to_owned())).into());
                 }
-                Err(error) if error.is_unknown() => return Err(error.into()),
+                Err(error) if error.is_unknown() && !is_planted!(UnlockAfterTimeout) => return Err(error.into()),
                 // A hop also fails if it has run, but its reply cannot be written in this program's version.
                 Err(error @ KvError::Failed(_)) => {
                     let Some((attempt, abort)) = attempt.zip(abort) else { return Err(error.into()) };

@@ -14,8 +14,7 @@ impl<T> Sorted<T> {
     /// The result ends where the first unfinished part ends, even if that part is empty. Otherwise the result could
     /// skip the next items of that part.
     pub(super) fn merge(parts: Vec<Self>, limit: usize, is_reverse: bool, position: fn(&T) -> &[u8]) -> Self {
-        #[cfg(feature = "test-switches")]
-        let parts = match crate::test_switches::TestSwitch::IgnoreEmptyPages.is_enabled() {
+        let parts = match is_planted!(IgnoreEmptyPages) {
             true => Vec::from_iter(parts.into_iter().filter(|part| !part.items.is_empty())),
             false => parts,
         };

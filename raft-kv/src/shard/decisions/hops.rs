@@ -214,7 +214,7 @@ impl<K: KeyedValue> Turn<'_, K> {
             let (step, before) =
                 (HopStep { path, ..HopStep::new(place, key, precondition, ()) }, encode_to_vec(&command));
             let (ran, saved) = self.run_step(rules, &running, &step, command).inspect_err(|_| {
-                let quick_steps = Some(running.done.len()).filter(|count| *count > 0);
+                let quick_steps = Some(running.done.len()).filter(|count| *count > 0 && !is_planted!(KeepLateSteps));
                 self.note_run(|hindered| hindered.quick_steps = quick_steps.or(hindered.quick_steps));
             })?;
             let is_too_large = |ran: &Ran<K>| running.bytes + ran.result.size() > MAX_HOP_BYTES && running.bytes > 0;
@@ -337,7 +337,8 @@ impl<K: KeyedValue> Turn<'_, K> {
         }
         // Each step needs its own id, because the plan postpones a second command with the same one.
         let (id, steps) = (self.id ^ ((done.len() as u128) << 112), Some(hop.count as usize));
-        let turn = Turn { table: &table, id, steps, keeps_late: done.is_empty(), ..*self };
+        let keeps_late = done.is_empty() || is_planted!(KeepLateSteps);
+        let turn = Turn { table: &table, id, steps, keeps_late, ..*self };
         let (command, for_lock) = match K::RUNS_ON_LEADER {
             true => self.encode(step, command),
             false => (command, Vec::new()),

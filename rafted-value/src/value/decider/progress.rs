@@ -16,6 +16,17 @@ use checked_locks::Mutex;
 use super::Decision;
 use crate::value::hook::ReadValue;
 
+#[cfg(any(test, feature = "test-store"))]
+thread_local! {
+    static SEEMS_SLOW: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+}
+
+/// Makes the code that a leader is running on this thread count as slow. No code can be slow in virtual time.
+#[cfg(any(test, feature = "test-store"))]
+pub fn seem_slow() {
+    SEEMS_SLOW.set(true);
+}
+
 /// The decisions of a round so far.
 pub(crate) struct Progress {
     source: Arc<dyn ReadValue>,
@@ -29,13 +40,18 @@ struct State {
     call: u32,
     /// The position of the command whose code is running, and the time at which the code started.
     running: Option<(usize, Duration)>,
+    /// The position of a command that has ended its call by `seem_slow`.
+    seemed_slow: Option<usize>,
     hands_over: bool,
 }
 
 impl Progress {
     pub(crate) fn new(source: Arc<dyn ReadValue>, commands: usize) -> Self {
         let decisions = (0..commands).map(|_| None).collect();
-        Self { source, state: Mutex::new(State { decisions, call: 0, running: None, hands_over: false }) }
+        Self {
+            source,
+            state: Mutex::new(State { decisions, call: 0, running: None, seemed_slow: None, hands_over: false }),
+        }
     }
 
     pub(crate) fn monotonic(&self) -> Duration {
@@ -54,6 +70,10 @@ impl Progress {
     /// Records that the code has returned. Returns `false` if `call` was abandoned in the meantime.
     pub(crate) fn end(&self, call: u32) -> bool {
         let mut state = self.state.lock();
+        #[cfg(any(test, feature = "test-store"))]
+        if SEEMS_SLOW.take() && state.call == call {
+            (state.call, state.seemed_slow) = (call + 1, state.running.take().map(|(place, _)| place));
+        }
         if state.call == call {
             state.running = None;
         }
@@ -100,7 +120,7 @@ impl Progress {
                     if let Err(error) = ended {
                         tracing::error!(group = %self.source.group(), %error, "the value's decider failed");
                     }
-                    return Ok(());
+                    return self.state.lock().seemed_slow.take().map_or(Ok(()), Err);
                 }
                 () = tokio::time::sleep(timeout) => {
                     if let Some(slow) = self.abandon_slow_call(timeout) {

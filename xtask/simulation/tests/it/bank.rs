@@ -2,6 +2,9 @@
 //! a command with atomic calls, an atomic batch, a timer or an effect. All bookings and reads must be strictly
 //! serializable, and the sum of the accounts must be 0 in each atomic read and each backup.
 
+mod aimed;
+mod bystanders;
+
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,8 +16,10 @@ use dist_agent_api::Code;
 use dist_agent_backup::format::Block;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
+use raft_kv::TestSwitch;
 use testkit::Random;
 use testkit::faults::Nodes as _;
+use testkit::fleet::DELAY;
 use testkit::serializable::{Learned, Operation, check};
 use tokio::time::{Instant, sleep};
 
@@ -28,21 +33,37 @@ use crate::{moves, replicas};
 
 pub const FIRST_SEED: usize = 9_000_000;
 
+/// The planted bugs, each with the offset of a seed that finds it, and a part of the finding.
+pub const BUGS: [(TestSwitch, usize, &str); 8] = [
+    (TestSwitch::CheckFirstKey, 1, "half a transaction"),
+    (TestSwitch::UnlockAtPresentTime, 3, "after its trial"),
+    (TestSwitch::FinishPastLocks, 1, "while it was locked"),
+    (TestSwitch::KeepLateSteps, 1, "half a transaction"),
+    (TestSwitch::PublishTrials, 1, "a listener has heard"),
+    (TestSwitch::UnlockAfterTimeout, 5, "half a transaction"),
+    (TestSwitch::UnlockRootFirst, 1, "has preceded a change"),
+    (TestSwitch::IgnoreLostLocks, 1, "has two outcomes"),
+];
+
 const TENANT: &str = "bank";
 const ACCOUNTS: usize = 6;
 const CALLERS: usize = 4;
 /// The agent that gets a plain effect for each booking.
 const JOURNAL: &str = "journal";
+/// The agent that takes part in some bookings, and is often erased or rewound.
+const SCRATCH: &str = "scratch";
+/// The number of bookings and reads that callers send without a pause, while keys move.
+const HURRIED: usize = 120;
 /// Precedes the cents in a state, so that they can be found in a backup.
 const LABEL: &str = "<cents ";
 
-#[dist_agent::agent("account", tells = u64)]
+#[dist_agent::agent("account", tells = Told)]
 mod agent {
     use std::time::Duration;
 
     use dist_agent::{Context, List};
 
-    use super::{JOURNAL, LABEL};
+    use super::{JOURNAL, LABEL, SCRATCH};
 
     #[derive(Default)]
     pub struct Account {
@@ -61,6 +82,17 @@ mod agent {
         /// Whether the last account refuses, if its number of bookings is even.
         pub may_refuse: bool,
         pub has_receipt: bool,
+        pub has_scratch: bool,
+        /// The handler of the account with this number of further accounts counts as slow.
+        pub slow_at: Option<u32>,
+        /// Whether the account `a0` tells so much that it pushes its own first message out of its feed.
+        pub is_loud: bool,
+    }
+
+    pub struct Told {
+        pub id: u64,
+        pub position: u64,
+        pub padding: String,
     }
 
     pub struct Statement {
@@ -75,11 +107,17 @@ mod agent {
             if booking.has_receipt {
                 cx.to::<Self>(&format!("receipt{}", booking.id)).note(booking.id).atomic();
             }
+            if booking.has_scratch {
+                cx.to::<Self>(SCRATCH).note(booking.id).atomic();
+            }
             self.book(cx, booking, 0)
         }
 
         /// The amounts depend on the state, so a step that runs with outdated arguments changes the sum.
         pub fn book(&mut self, cx: &mut Context<Self>, booking: Booking, cents: i64) -> Result<u64, String> {
+            if booking.slow_at == Some(booking.others.len() as u32) {
+                rafted_value::seem_slow();
+            }
             if booking.may_refuse && booking.others.is_empty() && self.ids.len().is_multiple_of(2) {
                 return Err("even".into());
             }
@@ -96,7 +134,8 @@ mod agent {
                 self.cents -= position as i64 + 1;
             }
             self.label = format!("{LABEL}{}>", self.cents);
-            cx.tell(booking.id);
+            let (count, bytes) = if booking.is_loud && cx.id().key() == "a0" { (4, 32 << 10) } else { (1, 0) };
+            (0..count).for_each(|_| cx.tell(Told { id: booking.id, position, padding: " ".repeat(bytes) }));
             Ok(position)
         }
 
@@ -149,6 +188,18 @@ struct Bank<'a> {
     operations: RefCell<Vec<Operation>>,
     bookings: RefCell<Vec<(Booking, Kind)>>,
     last_id: Cell<u64>,
+    hurried: Cell<usize>,
+    /// The id and the position in each message of the first account.
+    heard: RefCell<Vec<(u64, u64)>>,
+}
+
+#[test]
+#[ignore = "long"]
+fn heavy_each_planted_bug_is_found() {
+    for (bug, seed, sign) in BUGS {
+        let finding = crate::Plant::InTransactions(bug).find(FIRST_SEED + seed, |_| true);
+        assert!(finding.contains(sign), "{bug:?}: {finding}");
+    }
 }
 
 pub fn run(mut random: Random) {
@@ -164,14 +215,20 @@ pub fn run(mut random: Random) {
         (registry, config)
     };
     with_cluster(plan, (random.number(), Duration::ZERO), &program, async |cluster| {
-        let bank =
-            Bank { cluster, operations: RefCell::default(), bookings: RefCell::default(), last_id: Cell::new(0) };
+        let (operations, bookings, last_id, hurried, heard) = Default::default();
+        let bank = Bank { cluster, operations, bookings, last_id, hurried, heard };
         bank.test(random, is_limited).boxed_local().await;
     });
 }
 
 fn key(account: usize) -> String {
     format!("a{account}")
+}
+
+fn some_keys(random: &mut Random, count: usize) -> Vec<usize> {
+    let mut keys = Vec::from_iter(0..ACCOUNTS);
+    (0..ACCOUNTS).for_each(|at| keys.swap(at, random.below(ACCOUNTS)));
+    keys[..count].to_vec()
 }
 
 fn id_of(key: &str) -> AgentId {
@@ -225,8 +282,12 @@ impl Bank<'_> {
         let mut workloads = vec![inject_faults(cluster, seed()).boxed_local(), self.release(seed()).boxed_local()];
         workloads.extend((0..CALLERS).map(|_| self.call(seed()).boxed_local()));
         workloads.extend([self.forget(seed()).boxed_local(), self.watch_locks().boxed_local()]);
+        workloads.extend([self.listen(seed()).boxed_local(), self.undo_scratch(seed()).boxed_local()]);
         workloads.extend(cluster.plan.has(Feature::Aborts).then(|| moves::abort_some(cluster, seed()).boxed_local()));
+        let driver = self.driver().await;
+        workloads.push(self.aim_during_faults(driver.clone(), seed()).boxed_local());
         let (_, backup) = tokio::join!(join_all(workloads), self.back_up(seed()));
+        self.aim_in_calm(&driver, requests).boxed_local().await;
         self.audit(requests).await;
         replicas::compare(cluster).await;
         backup.restore(requests).await;
@@ -248,48 +309,84 @@ impl Bank<'_> {
     }
 
     async fn call(&self, mut random: Random) {
-        while self.cluster.continues(&mut random, self.cluster.plan.max_pause_ms).await {
-            let mut keys = Vec::from_iter(0..ACCOUNTS);
-            (0..ACCOUNTS).for_each(|at| keys.swap(at, random.below(ACCOUNTS)));
-            let (id, began, writes) = (self.last_id.get() + 1, Instant::now(), random.percent(70));
-            self.last_id.set(id);
-            keys.truncate(if writes { 1 + random.below(4) } else { [1, 1, 2, ACCOUNTS][random.below(4)] });
-            let learned =
-                if writes { self.book(&mut random, id, &keys).await } else { self.read(&mut random, &keys).await };
-            let operation = Operation { id, keys, writes, began, ended: Instant::now(), learned };
-            self.cluster
-                .note(format!("{id} of {:?}, which writes: {writes}, ends: {:?}", operation.keys, operation.learned));
-            self.operations.borrow_mut().push(operation);
+        while self.takes_turn(&mut random).await {
+            let writes = random.percent(70);
+            let count = if writes { 1 + random.below(4) } else { [1, 1, 2, ACCOUNTS][random.below(4)] };
+            let keys = some_keys(&mut random, count);
+            let run = async |id, keys: &[usize]| match writes {
+                true => self.book(&mut random, id, keys).await,
+                false => self.read(&mut random, keys).await,
+            };
+            self.record(keys, writes, run).await;
         }
     }
 
-    /// Retries a booking until its outcome is known. Some attempts time out early, and some callers go away.
-    async fn book(&self, random: &mut Random, id: u64, keys: &[usize]) -> Learned {
-        let kind = [Kind::Calls, Kind::Calls, Kind::Calls, Kind::Batch, Kind::Timer, Kind::Effect][random.below(6)];
+    /// Pauses a caller. Races need crowds, so callers often begin together, and hurry while keys move.
+    async fn takes_turn(&self, random: &mut Random) -> bool {
+        let (cluster, end) = (self.cluster, Instant::now() + random.ms(0..self.cluster.plan.max_pause_ms));
+        let is_hurried = || self.hurried.get() < HURRIED && moves::running(cluster).is_some();
+        let (last_id, follows) = (self.last_id.get(), random.percent(40));
+        while Instant::now() < end && !(follows && self.last_id.get() != last_id) {
+            if is_hurried() {
+                self.hurried.update(|count| count + 1);
+                break;
+            }
+            sleep(DELAY).await;
+        }
+        cluster.continues(random, 1).await
+    }
+
+    async fn record(&self, keys: Vec<usize>, writes: bool, run: impl AsyncFnOnce(u64, &[usize]) -> Learned) {
+        let (id, began) = (self.last_id.get() + 1, Instant::now());
+        self.last_id.set(id);
+        let learned = run(id, &keys).await;
+        self.cluster.note(format!("{id} of {keys:?}, which writes: {writes}, ends: {learned:?}"));
+        self.operations.borrow_mut().push(Operation { id, keys, writes, began, ended: Instant::now(), learned });
+    }
+
+    fn new_booking(&self, random: &mut Random, (id, keys): (u64, &[usize]), kind: Kind, refusing: usize) -> Booking {
         let booking = Booking {
             id,
             others: keys[1..].iter().copied().map(key).collect(),
             is_nested: random.percent(40),
-            may_refuse: matches!(kind, Kind::Calls | Kind::Batch) && random.percent(20),
-            has_receipt: kind == Kind::Calls && random.percent(30),
+            may_refuse: matches!(kind, Kind::Calls | Kind::Batch) && random.percent(refusing),
+            has_receipt: kind == Kind::Calls && random.percent(40),
+            has_scratch: random.percent(15),
+            slow_at: random.percent(25).then(|| random.below(2) as u32),
+            is_loud: false,
         };
         self.bookings.borrow_mut().push((booking.clone(), kind));
+        booking
+    }
+
+    async fn book(&self, random: &mut Random, id: u64, keys: &[usize]) -> Learned {
+        let kind = [Kind::Calls, Kind::Calls, Kind::Calls, Kind::Batch, Kind::Timer, Kind::Effect][random.below(6)];
+        let booking = self.new_booking(random, (id, keys), kind, 20);
+        self.insist(random, (key(keys[0]), booking, kind)).await
+    }
+
+    /// Retries a booking until its outcome is known. Some attempts time out early, and some callers go away.
+    async fn insist(&self, random: &mut Random, (root, booking, kind): (String, Booking, Kind)) -> Learned {
         let attempt = async || {
             let mut limit = || if random.percent(10) { random.ms(1..60) } else { TIMEOUT };
-            let (timeout, abandon_after, sent) = (limit(), limit(), (key(keys[0]), booking.clone(), kind));
+            let (timeout, abandon_after, sent) = (limit(), limit(), (root.clone(), booking.clone(), kind));
             let request = move |agents| async move {
                 let abandoned = Err(AgentError::unknown("the caller has gone away".into()));
                 tokio::time::timeout(abandon_after, send(agents, sent, timeout)).await.unwrap_or(abandoned)
             };
-            match self.cluster.anywhere(random, request).await {
-                Err(AgentError::AlreadyDone { .. }) => Ok(Some(Vec::new())),
-                Err(AgentError::AlreadyRefused { .. }) => Ok(None),
-                sent => sent.map_err(|error| self.explained(error)),
-            }
+            self.outcome(self.cluster.anywhere(random, request).await)
         };
         match PATIENT.until(&format!("{booking:?} as {kind:?}"), attempt).await {
             Some(_) if matches!(kind, Kind::Timer | Kind::Effect) => Learned::Unknown,
             replied => replied.map_or(Learned::NotDone, Learned::Done),
+        }
+    }
+
+    fn outcome(&self, sent: Result<Option<Vec<u64>>, AgentError>) -> Result<Option<Vec<u64>>, String> {
+        match sent {
+            Err(AgentError::AlreadyDone { .. }) => Ok(Some(Vec::new())),
+            Err(AgentError::AlreadyRefused { .. }) => Ok(None),
+            sent => sent.map_err(|error| self.explained(error)),
         }
     }
 
@@ -316,15 +413,6 @@ impl Bank<'_> {
         explained(error)
     }
 
-    /// Deletes histories and remembered replies. That must wait for a lock, and no booking may run again.
-    async fn forget(&self, mut random: Random) {
-        while self.cluster.continues(&mut random, 3_000).await {
-            let id = id_of(&key(random.below(ACCOUNTS)));
-            let forgotten = self.cluster.anywhere(&mut random, async move |agents| agents.forget(&id, TIMEOUT).await);
-            let _ = forgotten.await.map_err(|error| self.explained(error));
-        }
-    }
-
     /// Takes points until the faults end, and checks the sum in each. Returns the last one.
     async fn back_up(&self, random: Random) -> Backup {
         let (repository, requests) = (Repository::default(), &mut Requests { cluster: self.cluster, random });
@@ -335,7 +423,7 @@ impl Bank<'_> {
             };
             let cells = |block| if let Block::Agents { agents, .. } = block { agents } else { Vec::new() };
             let cents = Vec::from_iter(repository.blocks(point).into_iter().flat_map(cells).filter_map(cents_in));
-            assert_eq!((cents.len(), cents.iter().sum()), (ACCOUNTS + 1, 0_i64), "a point is torn: {cents:?}");
+            assert_eq!((cents.len(), cents.iter().sum()), (ACCOUNTS + 1, 0_i64), "a point has half a transaction: {cents:?}");
         }
         Backup::take(requests, &repository, &Vec::from_iter((0..ACCOUNTS).map(|at| id_of(&key(at))))).await
     }
@@ -385,12 +473,15 @@ impl Bank<'_> {
             has_settled.then_some(all.clone()).ok_or_else(|| format!("{wrong:?} of {} in {all:?}", expected.len()))
         };
         let all = PATIENT.until("each booking has one effect", has_settled).await;
-        assert_eq!(all.iter().map(|one| one.cents).sum::<i64>(), 0, "the sum has changed: {all:?}");
+        assert_eq!(all.iter().map(|one| one.cents).sum::<i64>(), 0, "the accounts have half a transaction: {all:?}");
         let mut changes = Vec::new();
         for at in 0..ACCOUNTS {
             changes.push(ids_of(requests, &key(at)).await);
         }
         check(&operations, &changes);
+        for (id, position) in self.heard.take() {
+            assert_eq!(changes[0].get(position as usize), Some(&id), "a listener has heard of a booking that failed");
+        }
         for (Booking { id, .. }, _) in bookings.iter().filter(|(booking, _)| booking.has_receipt) {
             let read = |agents| account(&agents, &format!("receipt{id}")).statement().optional();
             let count = requests.retried("a receipt", read).await.map(|receipt| receipt.count);

@@ -363,7 +363,8 @@ fn a_backup_that_reads_later_tenants_is_found() {
 fn transactions_meet_the_other_features() {
     let runs = [0, 1].map(|offset| Run::of(bank::FIRST_SEED + offset, None));
     runs.iter().for_each(Run::assert_passed);
-    for path in ["a transaction in a held upgrade", "a lock during a move", "an overdue lock", "a restored bank"] {
+    let paths = ["a transaction in a held upgrade", "a lock during a move", "an overdue lock", "a restored bank"];
+    for path in paths.into_iter().chain(["a driver is cut off", "an erased participant", "a rewound participant"]) {
         assert!(runs.iter().any(|run| run.trace.contains(&format!("reached: {path}\n"))), "{path}");
     }
 }
@@ -417,6 +418,7 @@ enum Plant {
     StaleTerms,
     EndlessRoom,
     InBackups(Bug),
+    InTransactions(TestSwitch),
 }
 
 impl Plant {
@@ -430,6 +432,7 @@ impl Plant {
                 .chain([Bug::EarlyRelease, Bug::NoDrill, Bug::PresentTenants])
                 .map(Self::InBackups),
         );
+        all.extend(bank::BUGS.map(|(bug, ..)| Self::InTransactions(bug)));
         let plant = all.iter().copied().find(|plant| format!("{plant:?}") == name);
         assert!(plant.is_some(), "{PLANT} is {name:?}: set it to one of {all:?}");
         plant
@@ -507,6 +510,7 @@ fn run_here(seed: u64, plant: Option<Plant>) -> ! {
             Some(Plant::EarlyFlush) => rafted_value::plant_early_flush(),
             Some(Plant::Strays) => TestSwitch::ReturnStrays.enable(),
             Some(Plant::EmptyPages) => TestSwitch::IgnoreEmptyPages.enable(),
+            Some(Plant::InTransactions(bug)) => bug.enable(),
             Some(Plant::StaleTerms) => rafted_value::plant_stale_terms(),
             Some(Plant::EndlessRoom | Plant::InBackups(_)) | None => {}
         }

@@ -3,6 +3,8 @@
 //! No sender prepares such a call. So it inherits the quota, the slots and the origin of its caller, and its own leader
 //! checks its rights and its version.
 
+use std::num::NonZeroU8;
+
 use raft_kv::request::AtomicStep;
 use raft_kv::{Deciding, Transactions, step};
 
@@ -20,6 +22,7 @@ use crate::state_machine::registry::{Registry, local};
 use crate::stored::command::{AtomicParts, Call, Command};
 use crate::stored::effects::EffectKind;
 use crate::stored::effects::outbox::MAX_EFFECT_BYTES;
+use crate::stored::kept_refusals;
 use crate::stored::message::{AgentCell, AgentReply, NO_RESERVATION, Origin, UserCommand};
 use crate::stored::outcome::{HandlerOutcome, StateChange};
 use crate::stored::state::{HandlerError, StoredState, failed, too_early};
@@ -37,7 +40,8 @@ impl Transactions<AgentCell> for Features {
         decided.will_fail()
     }
 
-    fn passed_on(&self, key: &str, reply: AgentReply) -> AgentReply {
+    fn passed_on(&self, key: &str, reply: AgentReply, kind: &mut Option<NonZeroU8>) -> AgentReply {
+        *kind = kind.and_then(kept_refusals::of_call);
         reply.of_call(key)
     }
 }
