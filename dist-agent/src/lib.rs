@@ -54,6 +54,8 @@ pub mod requests {
 
 /// Searches in indexes, and their results; see [`Agents::find`].
 pub mod search {
+    #[cfg(feature = "node")]
+    pub use dist_agent_core::agents::finding::{FieldValue, Group, Totals};
     pub use dist_agent_core::agents::finding::{FoundPage, FoundRow, Search, SearchPages};
 }
 

@@ -171,6 +171,8 @@ pub struct Select {
     pub order: Option<String>,
     pub by: Vec<String>,
     pub of: Vec<String>,
+    /// With an `order`, only this many groups are returned.
+    pub first_groups: Option<u32>,
     /// The zone of the periods, and of all times without their own zone.
     pub zone: Option<String>,
     /// An error in building the request, which is reported when it is sent.

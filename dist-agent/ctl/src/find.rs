@@ -26,6 +26,10 @@ pub(super) fn run(client: &Client, args: &FindArgs, output: Output) -> Result<()
     client.reach_in_time()?;
     if !args.by.is_empty() || !args.of.is_empty() {
         let [by, of] = [&args.by, &args.of].map(|names| Vec::from_iter(names.iter().map(|name| name.trim())));
+        if let Some(limit) = args.limit {
+            let order = args.order.clone().unwrap_or_else(|| by.first().map_or("count", |name| name).to_owned());
+            search = search.order(&order).page_size(limit.try_into().unwrap_or(u32::MAX));
+        }
         let groups = search.groups(&by, &of, None);
         return print_groups(&groups.map_err(|problem| with_hint(failed(problem, None), args))?, (&by, &of), output);
     } else if args.count {

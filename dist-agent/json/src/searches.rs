@@ -80,7 +80,11 @@ impl Searched<'_> {
     pub fn count(&self, mut body: Count) -> Result<(Selection, bool), ApiError> {
         let has_groups = body.by.is_some() || body.of.is_some();
         let (by, of) = (body.by.take().unwrap_or_default(), body.of.take().unwrap_or_default());
-        Ok((self.select(body, Select { by, of, ..Select::default() })?, has_groups))
+        let (order, first_groups) = (body.order.take(), body.limit);
+        if (order.is_some() && !has_groups) || (first_groups.is_some() && order.is_none()) {
+            return Err(ApiError::invalid("in a count, `limit` needs `order`, and `order` needs `by` or `of`"));
+        }
+        Ok((self.select(body, Select { by, of, order, first_groups, ..Select::default() })?, has_groups))
     }
 
     fn select(&self, entries: Count, mut select: Select) -> Result<Selection, ApiError> {

@@ -49,6 +49,10 @@ requests! {
         by?: Vec<String>,
         /// The fields for which each group gets totals.
         of?: Vec<String>,
+        /// Sorts the groups by `count`, items of `by`, or totals such as `cents:sum`. A `-` reverses one.
+        order?: String,
+        /// With `order`, returns only this many groups.
+        limit?: u32,
         /// The time zone, as in a search. Periods begin in it, too. The default is UTC.
         zone?: String,
     }

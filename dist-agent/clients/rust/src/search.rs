@@ -160,9 +160,12 @@ impl<'a> Search<'a> {
 
     /// Groups the agents by the fields in `by`, and computes the totals of those in `of`. A time may have a period, as
     /// in `closed:week`, which begins in `zone`. `None` keeps the search's [`zone`](Self::zone), by default UTC.
+    ///
+    /// With an [`order`](Self::order), such as `-cents:sum`, [`page_size`](Self::page_size) limits the groups.
     pub fn groups(&self, by: &[&str], of: &[&str], zone: Option<&str>) -> Result<Vec<CountedGroup>, Problem> {
         let zone = zone.map(str::to_owned).or_else(|| self.body.zone.clone());
-        let body = Count { by: Some(texts(by)), of: Some(texts(of)), zone, ..self.counted() };
+        let (order, limit) = (self.body.order.clone(), self.page_size.filter(|_| self.body.order.is_some()));
+        let body = Count { by: Some(texts(by)), of: Some(texts(of)), zone, order, limit, ..self.counted() };
         let page = self.send(&routes::COUNT.at(&self.path).query(&CursorQuery { cursor: None }).json(&body))?;
         let groups = page.groups.and_then(|json| serde_json::from_str(json.get()).ok());
         groups.ok_or_else(|| {

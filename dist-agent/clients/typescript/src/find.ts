@@ -40,6 +40,10 @@ export interface GroupOptions extends CountOptions {
   readonly by?: readonly string[] | undefined;
   /** The fields for which each group gets totals. */
   readonly of?: readonly string[] | undefined;
+  /** Sort the groups by `count`, items of `by`, or totals, such as `"-cents:sum"`. A `-` reverses one. */
+  readonly order?: string | undefined;
+  /** With `order`: the maximum number of groups. */
+  readonly limit?: number | undefined;
 }
 
 /** The agents that have the same values in the fields by which they were grouped. */
@@ -100,8 +104,9 @@ export function countPage(names: readonly string[], options: CountOptions, curso
 
 /** Builds the request for all groups. */
 export function groups(names: readonly string[], options: GroupOptions): Request<readonly Group[]> {
-  const grouped = { ...withoutRows(options), by: options.by ?? [] };
-  return request([...names, "count"], grouped, readGroups);
+  const grouped = { ...withoutRows(options), by: options.by ?? [], order: options.order };
+  const limit = options.order === undefined ? undefined : options.limit;
+  return request([...names, "count"], grouped, readGroups, { limit });
 }
 
 /** `FindOptions` are valid `CountOptions` for the compiler, so this drops the options that only concern rows. */
@@ -110,13 +115,14 @@ function withoutRows(options: CountOptions): FindOptions {
   return { ...options, ...ofRows, limit: undefined, cursor: undefined };
 }
 
-function request<T>(names: readonly string[], options: FindOptions, read: Request<T>["read"]): Request<T> {
+/** `more` has fields of the body whose names are those of parameters. */
+function request<T>(names: readonly string[], options: FindOptions, read: Request<T>["read"], more = {}): Request<T> {
   const { timeout: _timeout, signal: _signal, cursor, limit, allowIncomplete, ...others } = options;
   const asked = new URLSearchParams();
   if (cursor !== undefined) asked.set("cursor", cursor);
   if (limit !== undefined) asked.set("limit", String(limit));
   // Send unknown options too, so that the node refuses a misspelled bound.
-  const body = json({ allow_incomplete: allowIncomplete, ...others });
+  const body = json({ allow_incomplete: allowIncomplete, ...others, ...more });
   return { method: "POST", path: `/v1/find/${names.map(quoted).join("/")}?${asked}`, read, changes: false, ...body };
 }
 

@@ -372,6 +372,8 @@ void test("agents are filtered, sorted and grouped by their fields", { skip }, a
   assert.deepEqual(groups.map((group) => [...group.by, group.count]), [["1969-12-01", 1], ["1970-01-01", 1]]);
   const early = { where: [...where, ["opened", "<", "1970-01-01"]], zone: "America/Lima" } as const;
   assert.deepEqual([(await collect(client.find(...all, early))).length, await client.count(...all, early)], [1, 1]);
+  const top = await client.groups(...all, { by: ["address.city"], of: ["cents"], order: "cents:sum", limit: 1 });
+  assert.deepEqual(top.map((group) => group.by), [["Ulm"]]);
   const [whole] = await client.groups(...all, { of: ["cents"] });
   assert.deepEqual([whole?.count, whole?.of["cents"]?.sum], [3, 3n * large + 3n]);
   await assert.rejects(client.groups("acme", "note", "-", { by: ["text"] }), { name: "Refused", status: 403 });

@@ -1,5 +1,7 @@
 //! Counts and sums the fields that shards have returned, by group.
 
+mod ranking;
+
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -9,6 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 
+use self::ranking::Ranking;
 use super::number::{MAX_SUMMED_DIGITS, Sum};
 use super::plan::{Planner, is_composite};
 use super::reading::quoted;
@@ -88,6 +91,7 @@ pub(crate) struct Grouping<'a> {
     by: Vec<Input<'a>>,
     of: Vec<Input<'a>>,
     zone: TimeZone,
+    ranking: Ranking,
     groups: BTreeMap<Vec<Scalar>, (Group, Vec<Running>)>,
     bytes: usize,
 }
@@ -127,8 +131,8 @@ impl<'a> Grouping<'a> {
             }
             of.push(Input { name, position, shape, period: None });
         }
-        let zone = planner.zone.clone();
-        let mut grouping = Self { by, of, zone, groups: BTreeMap::new(), bytes: 0 };
+        let (zone, ranking) = (planner.zone.clone(), Ranking::new(select)?);
+        let mut grouping = Self { by, of, zone, ranking, groups: BTreeMap::new(), bytes: 0 };
         if grouping.by.is_empty() {
             grouping.groups.insert(Vec::new(), grouping.empty(Vec::new()));
         }
@@ -179,8 +183,10 @@ impl<'a> Grouping<'a> {
         let (key, shown): (Vec<_>, Vec<_>) = by.into_iter().unzip();
         if !self.groups.contains_key(&key) {
             let name_bytes: usize = shown.iter().map(String::len).sum();
-            if self.groups.len() == MAX_GROUPS {
-                return Err(format!("there are over {MAX_GROUPS} groups: add a condition, or group by fewer fields"));
+            if self.groups.len() == MAX_GROUPS && self.ranking.limit.is_none() {
+                return Err(format!(
+                    "there are over {MAX_GROUPS} groups: add a condition, group by fewer fields, or give an order and a limit"
+                ));
             } else if name_bytes > MAX_GROUP_NAME_BYTES {
                 return Err(format!(
                     "a group's values have over {MAX_GROUP_NAME_BYTES} bytes: group by shorter fields"
@@ -216,14 +222,14 @@ impl<'a> Grouping<'a> {
         )
     }
 
-    /// Returns the groups, sorted by their values.
+    /// Returns the groups in the requested order, and otherwise sorted by their values.
     pub(crate) fn finish(self) -> Vec<Group> {
         let complete = |(group, totals): (Group, Vec<Running>)| {
             let of =
                 self.of.iter().zip(totals).map(|(input, running)| (input.name.to_owned(), running.finish(input.shape)));
             Group { of: of.collect(), ..group }
         };
-        self.groups.into_values().map(complete).collect()
+        self.ranking.first(self.groups).map(complete).collect()
     }
 }
 
@@ -248,23 +254,24 @@ impl Running {
         }
     }
 
+    /// Returns `None` unless the values are times.
+    fn mean_time(&self) -> Option<Scalar> {
+        let [(lowest @ Scalar::Time(..), _), (highest, _)] = self.ends.as_ref()? else { return None };
+        let mean = SignedDuration::from_micros((self.nanos / (i128::from(self.count) * 1_000)).try_into().ok()?);
+        Some(Scalar::Time(mean.as_secs(), mean.subsec_nanos()).clamp(lowest.clone(), highest.clone()))
+    }
+
     fn finish(self, shape: &Shape) -> Totals {
-        let Self { count, sum, nanos, ends } = self;
+        let (mean_time, Self { count, sum, ends, .. }) = (self.mean_time(), self);
         // Floats are rounded only here, so their order does not matter. A sum beyond their range keeps its digits.
         let rounded = |exact: String| {
             exact.parse().ok().and_then(serde_json::Number::from_f64).map_or(exact, |float| float.to_string())
         };
         let (sum, mean) = match shape {
-            Shape::Time | Shape::Date => (
-                None,
-                ends.as_ref().and_then(|[(lowest, _), (highest, _)]| {
-                    let mean = SignedDuration::from_micros((nanos / (i128::from(count) * 1_000)).try_into().ok()?);
-                    match Scalar::Time(mean.as_secs(), mean.subsec_nanos()).clamp(lowest.clone(), highest.clone()) {
-                        Scalar::Time(seconds, nanos) => in_utc(SignedDuration::new(seconds, nanos)),
-                        _ => None,
-                    }
-                }),
-            ),
+            Shape::Time | Shape::Date => match mean_time {
+                Some(Scalar::Time(seconds, nanos)) => (None, in_utc(SignedDuration::new(seconds, nanos))),
+                _ => (None, None),
+            },
             Shape::Float => (Some(rounded(sum.to_string())), sum.mean(count).map(rounded)),
             Shape::Decimal => (Some(quoted(&sum.to_string())), sum.mean(count)),
             _ => (Some(sum.to_string()), sum.mean(count)),

@@ -64,6 +64,11 @@ impl Scalar {
         }
     }
 
+    /// Compares two values for sorting. Null comes last in both directions.
+    pub(crate) fn rank(&self, other: &Self, is_descending: bool) -> Ordering {
+        if is_descending && *self != Self::Null && *other != Self::Null { other.cmp(self) } else { self.cmp(other) }
+    }
+
     /// Returns `None` unless both values are of one ordered kind.
     pub(super) fn compare(&self, other: &Self) -> Option<Ordering> {
         let is_ordered = !matches!(self, Self::Null | Self::Composite(_));

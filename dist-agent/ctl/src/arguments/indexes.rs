@@ -53,14 +53,15 @@ pub(crate) struct FindArgs {
     /// Also print these fields of each agent. '*' stands for all
     #[arg(long, value_name = "FIELDS", value_delimiter = ',')]
     pub(crate) fields: Vec<String>,
-    /// Sort by these fields, such as -priority,created. A `-` reverses a field
+    /// Sort by these fields, such as -priority,created. A `-` reverses a field. Sort groups by count, by an item of
+    /// --by, or by a total such as -cents:sum
     #[arg(long, value_name = "FIELDS", allow_hyphen_values = true)]
     pub(crate) order: Option<String>,
     /// Count the agents by the values of these fields. A time may have a period, as in closed:week
-    #[arg(long, value_name = "FIELDS", value_delimiter = ',', conflicts_with_all = ROW_FLAGS)]
+    #[arg(long, value_name = "FIELDS", value_delimiter = ',', conflicts_with_all = ROW_ONLY_FLAGS)]
     pub(crate) by: Vec<String>,
     /// Print the sum, the lowest and highest value, and the mean of these fields, for each group
-    #[arg(long, value_name = "FIELDS", value_delimiter = ',', conflicts_with_all = ROW_FLAGS)]
+    #[arg(long, value_name = "FIELDS", value_delimiter = ',', conflicts_with_all = ROW_ONLY_FLAGS)]
     pub(crate) of: Vec<String>,
     /// The time zone of the periods and of all stored or given times without their own zone, such as Europe/Berlin.
     /// The default is UTC
@@ -86,3 +87,5 @@ pub(crate) enum IndexCommand {
 
 /// The flags of `ctl find` that concern rows.
 const ROW_FLAGS: [&str; 6] = ["reverse", "limit", "query", "fields", "order", "command"];
+/// Groups can be sorted and limited, too.
+const ROW_ONLY_FLAGS: [&str; 4] = ["reverse", "query", "fields", "command"];

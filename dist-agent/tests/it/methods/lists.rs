@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use dist_agent::search::Group;
 use dist_agent::testing::TestAgents;
 use dist_agent::{AgentError, LogTime};
 use rand::rngs::StdRng;
@@ -187,6 +188,29 @@ fn an_index_and_given_keys_take_filters_and_queries() {
     let days = tickets.all().of(["opened"]).groups(["opened:day"]).unwrap();
     assert_eq!(days[0].by[0].to_string(), r#""2026-01-01""#);
     assert!(days[0].of["opened"].mean.to_string().starts_with("\"2026-01-01T"));
+}
+
+#[test]
+fn groups_are_sorted_by_their_values_counts_and_totals() {
+    let (agents, _) = desk(&mut StdRng::seed_from_u64(1));
+    let (search, by) = (|| agents.find::<Ticket>("acme").all().of(["wide", "opened"]), ["opened:day", "status"]);
+    let names = |groups: &[Group]| Vec::from_iter(groups.iter().map(|group| format!("{:?}", group.by)));
+    let all = search().limit(2).groups(by).unwrap();
+    assert!(all.len() > 5, "without an order, the limit is only that of pages");
+    let check = |order: &str, compare: &dyn Fn(&Group, &Group) -> std::cmp::Ordering| {
+        let mut expected = all.clone();
+        expected.sort_by(compare);
+        assert_eq!(names(&search().order(order).groups(by).unwrap()), names(&expected), "{order}");
+        assert_eq!(names(&search().order(order).limit(5).groups(by).unwrap()), names(&expected[..5]), "{order}");
+    };
+    let sum = |group: &Group| group.of["wide"].sum.read::<u128>().unwrap();
+    let mean = |group: &Group| group.of["opened"].mean.read::<String>().unwrap().replace('Z', "");
+    check("-wide:sum", &|one, other| sum(other).cmp(&sum(one)));
+    check("count, -wide:sum", &|one, other| (one.count, sum(other)).cmp(&(other.count, sum(one))));
+    check("-opened:mean", &|one, other| mean(other).cmp(&mean(one)));
+    check("-opened:day", &|one, other| other.by[0].to_string().cmp(&one.by[0].to_string()));
+    let error = search().order("wide").groups(by).unwrap_err().to_string();
+    assert!(error.contains(r#"cannot be sorted by "wide""#) && error.contains("`:sum`"), "{error}");
 }
 
 #[test]

@@ -423,7 +423,11 @@ impl Bank<'_> {
             };
             let cells = |block| if let Block::Agents { agents, .. } = block { agents } else { Vec::new() };
             let cents = Vec::from_iter(repository.blocks(point).into_iter().flat_map(cells).filter_map(cents_in));
-            assert_eq!((cents.len(), cents.iter().sum()), (ACCOUNTS + 1, 0_i64), "a point has half a transaction: {cents:?}");
+            assert_eq!(
+                (cents.len(), cents.iter().sum()),
+                (ACCOUNTS + 1, 0_i64),
+                "a point has half a transaction: {cents:?}"
+            );
         }
         Backup::take(requests, &repository, &Vec::from_iter((0..ACCOUNTS).map(|at| id_of(&key(at))))).await
     }

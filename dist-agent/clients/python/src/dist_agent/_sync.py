@@ -219,6 +219,8 @@ class Client(Sender):
         *,
         by: Sequence[str] = (),
         of: Sequence[str] = (),
+        order: str | None = None,
+        limit: int | None = None,
         timeout: float | None = None,
         **search: Unpack[CountOptions],
     ) -> list[Group]:
@@ -226,8 +228,12 @@ class Client(Sender):
 
         A time can be grouped by a period: `"closed:hour"`, `day`, `week`, `month` or `year`. Periods begin in `zone`,
         such as `"Europe/Berlin"`, or in UTC. Without `by`, there is one group.
+
+        `order` sorts the groups by `count`, by items of `by`, or by totals, as in `"-cents:sum"`. `limit` then keeps
+        the first ones.
         """
-        return self._run(search_of(quota, module, index, search).groups(by, of), timeout)
+        ranking = {name: value for name, value in {"order": order, "limit": limit}.items() if value is not None}
+        return self._run(search_of(quota, module, index, {**search, **ranking}).groups(by, of), timeout)
 
     def agents_with_dead_letters(
         self, quota: str, module: str | None = None, *, timeout: float | None = None

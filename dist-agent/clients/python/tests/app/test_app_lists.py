@@ -227,6 +227,8 @@ def compare_with_model(client: Client, tickets: dict[str, Ticket], chance: rando
             by: (len(each), sum(one["price"] for one in each), sum(one["wide"] for one in each))
             for by, each in groups.items()
         }, seen
+        top = client.groups("default", "ticket", index, order="-count,price:sum", limit=3, **grouped, **search)
+        assert top == sorted(found, key=lambda one: (-one.count, Decimal(one.of["price"].sum)))[:3], seen
 
 
 def test_only_a_changed_field_needs_a_runner(desk: tuple[Cluster, dict[str, Ticket]]) -> None:

@@ -38,7 +38,7 @@ impl<A: Methods, V, M, D> Search<A, V, M, D> {
     }
 
     /// Sorts by fields, such as `"-priority,created"`. A `-` reverses a field. Each page then examines all agents of
-    /// the search.
+    /// the search. `groups` are sorted by `count`, by their own values, or by a total, as in `"-cents:sum"`.
     pub fn order(mut self, fields: &str) -> Self {
         self.select().order = Some(fields.to_owned());
         self

@@ -200,10 +200,7 @@ impl<'a, S: Shards> Run<'a, S> {
             keys.push((position, shape, name != given));
         }
         let compare = |one: &Place, other: &Place| {
-            let by_key = |((one, other), key): ((&Scalar, &Scalar), &(_, _, bool))| {
-                let is_reversed = key.2 && *one != Scalar::Null && *other != Scalar::Null;
-                if is_reversed { other.cmp(one) } else { one.cmp(other) }
-            };
+            let by_key = |((one, other), key): ((&Scalar, &Scalar), &(_, _, bool))| one.rank(other, key.2);
             let first = one.0.iter().zip(&other.0).zip(&keys).map(by_key).find(|order| order.is_ne());
             first.unwrap_or_else(|| (&one.1, &one.2).cmp(&(&other.1, &other.2)))
         };

@@ -130,8 +130,9 @@ impl<A: Methods, V, M, D> Search<A, V, M, D> {
     }
 
     /// Sets the maximum number of rows in a page, from 1 to 1,000. The default is 1,000. It does not limit a count.
+    /// With an `order`, it also limits `groups`.
     pub fn limit(mut self, limit: u32) -> Self {
-        self.selection.limit = limit;
+        (self.selection.limit, self.selection.select.first_groups) = (limit, Some(limit));
         self
     }
 
