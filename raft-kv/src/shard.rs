@@ -307,8 +307,8 @@ impl<K: KeyedValue> Value for Shard<K> {
             ShardCommand::SetTerms(keys) => Ok(ShardReply::TermsSet(self.set_terms(now, keys))),
             ShardCommand::Take(step) => Ok(ShardReply::Taken(self.take(context, step))),
             ShardCommand::Install(chunk) => Ok(ShardReply::Taken(self.install(context, chunk))),
-            ShardCommand::Hop(hop) => Transacting { shard: self, context }.hop(*hop),
-            ShardCommand::Settle(settle) => Transacting { shard: self, context }.settle(*settle),
+            ShardCommand::Hop(hop) => Transacting::new(self, context).hop(*hop),
+            ShardCommand::Settle(settle) => Transacting::new(self, context).settle(*settle),
             // A copy with a lock could have half a transaction.
             ShardCommand::Pause { .. } if self.locks_and_verdicts().0 > 0 => Ok(ShardReply::Paused(None)),
             ShardCommand::Pause { id } => {

@@ -24,9 +24,10 @@
 //! delayed duplicate of the refused attempt cannot run.
 
 use std::any::TypeId;
+use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -50,7 +51,7 @@ use crate::routing::admission::{Admission, Permit};
 use crate::routing::request::{TimeLimit, attempt_timeout};
 use crate::routing::watches::Watches;
 use crate::routing::{Route, Routing};
-use crate::shard::{Moved, ShardAnswer, ShardReply};
+use crate::shard::{Attempt, Moved, ShardAnswer, ShardReply};
 
 /// The name of the group that stores the keyspaces.
 pub const KEYSPACES_GROUP: &str = "kv.keyspaces";
@@ -102,6 +103,9 @@ async fn query_encoded(
     answers
 }
 
+/// The list belongs to the task that will send it.
+type Verdicts = Weak<checked_locks::Mutex<Vec<Attempt>>>;
+
 /// Sends requests to shards. There is one per process.
 pub(crate) struct Dispatcher {
     groups: Arc<dyn Groups>,
@@ -109,6 +113,8 @@ pub(crate) struct Dispatcher {
     pub(crate) admission: Admission,
     pub(crate) routing: Routing,
     pub(crate) watches: Watches,
+    /// The verdicts of transactions that this process will soon delete, by the numbers of their keyspace and shard.
+    pub(crate) verdicts: checked_locks::Mutex<BTreeMap<(u64, Option<u64>), Verdicts>>,
     /// How many requests for the table have been started. This also numbers the requests.
     refreshes: AtomicU64,
     /// The number of the last table request that was answered. The lock is held while a request is in flight. Tasks
@@ -216,6 +222,7 @@ impl Dispatcher {
             admission: Admission::default(),
             routing: Routing::default(),
             watches: Watches::default(),
+            verdicts: Default::default(),
             refreshes: 0.into(),
             last_answered: 0.into(),
         }

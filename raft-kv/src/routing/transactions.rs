@@ -4,9 +4,10 @@
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use checked_locks::Mutex;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use rafted_value::error::NotHappened;
 
@@ -21,6 +22,8 @@ use crate::shard::{Attempt, Overdue, Settle, Settled, Shard, ShardCommand, Shard
 /// Health reports a lock of this age, in ms.
 const REPORTED_AGE_MS: u64 = 10_000;
 const OVERLOAD_PAUSE: Duration = Duration::from_millis(10);
+/// It is far below the first lease, after which a leader deletes a verdict itself.
+const FORGET_DELAY: Duration = Duration::from_millis(100);
 
 /// Sends the commands of transactions to one keyspace. They never reach a later keyspace with the same name.
 pub(crate) struct Driver<K> {
@@ -59,9 +62,24 @@ impl<K: KeyedValue> Driver<K> {
         self.unlock_in_order(Unlock { attempt, keys, commits, receipt }, !found.contains(&false), limit).await
     }
 
-    /// Deletes a verdict. If the attempt has committed, all its locks must have ended.
-    pub(crate) async fn forget(&self, attempt: Attempt, limit: TimeLimit) -> Result<(), KvError> {
-        self.settle(attempt.anchor, Settle::Forget(attempt), limit).await.map(drop)
+    /// Deletes the verdict of an attempt whose locks have ended. The verdicts of one shard share a command, which the
+    /// caller with the first of them sends after a delay. If that fails, the shard's leader deletes them.
+    pub(crate) async fn forget_soon(&self, attempt: Attempt) {
+        let (anchor, waiting) = (attempt.anchor, &self.dispatcher.verdicts);
+        let shard = (self.route.id, self.route.shard(anchor).map(|shard| shard.number));
+        let attempts = {
+            let mut waiting = waiting.lock();
+            if let Some(attempts) = waiting.get(&shard).and_then(Weak::upgrade) {
+                return attempts.lock().push(attempt);
+            }
+            let attempts = Arc::new(Mutex::new(vec![attempt]));
+            waiting.insert(shard, Arc::downgrade(&attempts));
+            attempts
+        };
+        tokio::time::sleep(FORGET_DELAY).await;
+        waiting.lock().remove(&shard);
+        let forget = Settle::Forget(std::mem::take(&mut attempts.lock()));
+        let _ = self.settle(anchor, forget, TimeLimit::new(DEFAULT_TIMEOUT)).await;
     }
 
     /// Finishes a transaction whose driver is slow or gone. After a failure, the next tick tries again.
@@ -97,7 +115,7 @@ impl<K: KeyedValue> Driver<K> {
         if let Some(unlock) = unlock {
             self.unlock(unlock, limit).await?;
         }
-        self.forget(attempt, limit).await
+        self.settle(attempt.anchor, Settle::Forget(vec![attempt]), limit).await.map(drop)
     }
 
     /// Sends an unlock from shard to shard, until no key is left.

@@ -48,7 +48,7 @@ impl<K: KeyedValue> Transacting<'_, K> {
             self.shard.requests(now).write_mark(slot, &mark);
             return Ok(mark.repeat(at));
         }
-        Ok(self.admit(root, once).err().map(|verdict| match verdict {
+        Ok(self.admit(root, once).map(|request| self.admitted = Some(request)).err().map(|verdict| match verdict {
             Verdict::Ran(kept) if hop.is_command => kept.repeat::<K>(),
             verdict => repeat_list::<K>(hop, verdict),
         }))
@@ -69,7 +69,7 @@ impl<K: KeyedValue> Transacting<'_, K> {
             _ => None,
         };
         // Since the first hop, only a restore can have added a record with this name.
-        let mut request = self.admit(root, &once).ok();
+        let mut request = self.admitted.take().or_else(|| self.admit(root, &once).ok());
         // The record comes first, because a step that erases the root must see it.
         if let Some(request) = request.take_if(|_| outcome != KeptOutcome::Command) {
             let kept = match outcome {

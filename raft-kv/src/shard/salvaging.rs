@@ -125,7 +125,7 @@ impl Commits {
                 let unlock = Unlock { attempt: *attempt, keys: vec![key.clone()], commits: *commits, receipt };
                 take_incomplete_reads(shard.table());
                 // A shard that was handing the key over refuses, so the key stays locked.
-                let settle = || Transacting { shard, context }.settle(Settle::Unlock(unlock));
+                let settle = || Transacting::new(shard, context).settle(Settle::Unlock(unlock));
                 // The unlock panics if the key's record is damaged, or if this program cannot read the result.
                 let has_panicked = catch_unwind(AssertUnwindSafe(settle)).is_err();
                 if !take_incomplete_reads(shard.table()).iter().all(|row| belongs_to_indexes(row)) || has_panicked {

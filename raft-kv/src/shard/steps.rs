@@ -23,6 +23,14 @@ use crate::keyed_value::{KeyOutcome, KeyResult, KeyedValue, Next, NextBytes, Out
 pub(super) struct Transacting<'a, K: KeyedValue> {
     pub(super) shard: &'a mut Shard<K>,
     pub(super) context: &'a Context<'a>,
+    /// The root's name, if a first hop has found it unused. A hop that also ends the transaction needs no second lookup.
+    pub(super) admitted: Option<Admitted>,
+}
+
+impl<'a, K: KeyedValue> Transacting<'a, K> {
+    pub(super) fn new(shard: &'a mut Shard<K>, context: &'a Context<'a>) -> Self {
+        Self { shard, context, admitted: None }
+    }
 }
 
 /// The hook gets this message with each change of a key that a step has made.

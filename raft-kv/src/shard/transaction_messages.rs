@@ -108,8 +108,8 @@ rafted_value::messages! {
         Unlock(Unlock),
         /// Returns the unlock of an attempt. Unless the attempt has committed, it never will.
         Ask(Attempt),
-        /// Deletes the verdict of an attempt.
-        Forget(Attempt),
+        /// Deletes the verdicts of attempts, as far as the shard of the first one has them.
+        Forget(Vec<Attempt>),
         /// Delays new transactions across shards, for a checkpoint.
         HoldBack,
     }

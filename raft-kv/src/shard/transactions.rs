@@ -132,11 +132,15 @@ impl<K: KeyedValue> Transacting<'_, K> {
                 }
                 Settled::Verdict(verdict.and_then(|verdict| verdict.unlock))
             }
-            Settle::Forget(attempt) => {
-                self.shard.moves.serves(attempt.anchor)?;
-                let is_done = |verdict: Verdict| verdict.unlock.is_some() || now > attempt.deadline;
-                if self.locks().verdict(&attempt).is_some_and(is_done) {
-                    self.write(&Verdict::row(&attempt), None);
+            Settle::Forget(attempts) => {
+                attempts.first().map(|first| self.shard.moves.serves(first.anchor)).transpose()?;
+                for attempt in attempts {
+                    let is_done = |verdict: Verdict| verdict.unlock.is_some() || now > attempt.deadline;
+                    if self.shard.moves.serves(attempt.anchor).is_ok()
+                        && self.locks().verdict(&attempt).is_some_and(is_done)
+                    {
+                        self.write(&Verdict::row(&attempt), None);
+                    }
                 }
                 Settled::Forgot
             }

@@ -239,7 +239,7 @@ impl<K: KeyedValue> Transaction<K> {
             let committed = committed.filter(|_| unlocked.is_ok());
             let _ = done.send(unlocked);
             if let Some(attempt) = committed {
-                let _ = driver.forget(attempt, TimeLimit::new(DEFAULT_TIMEOUT)).await;
+                driver.forget_soon(attempt).await;
             }
         });
         let unlocked = timeout_at(self.limit.deadline, unlocked).await.ok().and_then(Result::ok);

@@ -133,7 +133,7 @@ impl Replica {
 
     fn remembers(&mut self, root: &str) -> bool {
         let context = self.context();
-        Transacting { shard: &mut self.0, context: &context }.admit(root, &name()).is_err()
+        Transacting::new(&mut self.0, &context).admit(root, &name()).is_err()
     }
 
     fn copy_round(&mut self, target: &mut Self, round: u32, chunk: &mut u32) {
@@ -158,7 +158,7 @@ fn an_aborted_attempt_never_commits_even_after_its_verdict_is_deleted() {
     assert_eq!(shard.settle(Settle::Ask(attempt(1))), Settled::Verdict(None));
     for now in [0, DEADLINE, DEADLINE + 1] {
         shard.1 = now;
-        shard.settle(Settle::Forget(attempt(1)));
+        shard.settle(Settle::Forget(vec![attempt(1)]));
         assert_eq!(shard.0.locks_and_verdicts().1, usize::from(now <= DEADLINE));
         assert_eq!(shard.run(hop(1, &["root"], &["anchor"]), 1), Some(HopEnd::TooLate(now)));
     }
@@ -175,7 +175,7 @@ fn a_salvage_loses_only_the_key_whose_result_it_cannot_store() {
     let (lock, mut postponed) = (locks.get("next").unwrap(), locks.postponed("next"));
     let result = postponed[0].result.as_mut().unwrap();
     result.outcome.as_mut().unwrap().next = NextBytes::Set(encode_to_vec(&Number(13)).unwrap());
-    Transacting { shard: &mut shard.0, context: &context }.write(&Lock::row("next"), Some(&lock.to_bytes(postponed)));
+    Transacting::new(&mut shard.0, &context).write(&Lock::row("next"), Some(&lock.to_bytes(postponed)));
 
     let (mut commits, mut doubts) = (Commits::default(), Doubts::default());
     commits.add(&anchor.0);
