@@ -226,7 +226,7 @@ export function commands(quota: string, body: string, isExact: boolean): Request
 
 /** One command or query for `Client.atomically`. `key` is the key of the agent. */
 export type AtomicItem =
-  | { readonly module: string; readonly key: string; readonly command: unknown }
+  | { readonly module: string; readonly key: string; readonly command: unknown; readonly if_exists?: boolean }
   | { readonly module: string; readonly key: string; readonly query: unknown };
 
 /** Builds the request of an atomic batch. */

@@ -37,7 +37,8 @@ else:
 
     def __getattr__(name: str) -> object:
         """Imports the HTTP libraries at the first use of a client, so that an app's runners start without them."""
-        for module in ("_sync", "_async", "_budget", "_async_budget", "_batch", "_listener") if name in __all__ else ():
+        modules = ("_sync", "_async", "_budget", "_async_budget", "_batch", "_atomic", "_listener")
+        for module in modules if name in __all__ else ():
             if found := getattr(import_module(f"{__name__}.{module}"), name, None):
                 globals()[name] = found
                 return found

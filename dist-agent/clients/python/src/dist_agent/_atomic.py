@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 from . import _requests as requests
@@ -20,7 +20,8 @@ class Query(NamedTuple):
     query: Any = None
 
 
-Item = Command | Query | tuple[str | type, str, Any]
+Item = Command | Query | tuple[str | type, str, Any] | Mapping[str, Any]
+"""A mapping has the fields of an item over HTTP, which include `if_exists`."""
 
 
 def request_of(quota: str, items: Iterable[Item], key: str | None, keep: float | None) -> requests.Request[list[Any]]:
@@ -32,6 +33,8 @@ def request_of(quota: str, items: Iterable[Item], key: str | None, keep: float |
 
 
 def _item(quota: str, item: Item) -> dict[str, Any]:
+    if isinstance(item, Mapping):
+        return {**item, "module": name_of(item["module"])} if "module" in item else dict(item)
     module, key, message, *options = item
     if any(options):
         raise ValueError("an atomic batch has one idempotency key: pass `key` to `atomically`, and none to a `Command`")

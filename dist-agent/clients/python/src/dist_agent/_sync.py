@@ -9,7 +9,6 @@ from typing import Any, Concatenate, Literal, ParamSpec, Self, TypeVar, Unpack
 
 from . import _atomic
 from . import _requests as requests
-from ._atomic import Query
 from ._batch import Command, request_of
 from ._budget import Budget
 from ._classes import call_of, name_of, search_of
@@ -99,7 +98,7 @@ class Client(Sender):
     def atomically(
         self,
         quota: str,
-        items: Iterable[Command | Query | tuple[str | type, str, Any]],
+        items: Iterable[_atomic.Item],
         *,
         key: str | None = None,
         keep: float | None = None,

@@ -83,6 +83,9 @@ def test_atomic_calls_and_batches_commit_together_or_not_at_all(client: Client) 
     with pytest.raises(NotFound) as missing:
         client.atomically("default", [*deposits, Query("wallet", "eve", "balance")])
     assert missing.value.agent == "default/wallet/eve"
+    mistyped = {"module": Wallet, "key": "eve", "command": {"credit": {"cents": 1}}, "if_exists": True}
+    with pytest.raises(NotFound):
+        client.atomically("default", [*deposits, mistyped])
     with pytest.raises(Refused, match="forbidden"):
         client.atomically("default", [*deposits, ("wallet", "cy", {"debit": {"cents": 1}})])
     assert balances() == [12, 12, 6]
