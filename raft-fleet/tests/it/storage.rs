@@ -53,14 +53,16 @@ async fn a_node_with_a_full_disk_keeps_running_and_stores_the_list_of_nodes_late
     // that each write fails as on a full disk.
     let unfinished = world.directory(0).join("node.tmp");
     eventually("the link is created", || std::os::unix::fs::symlink("/dev/full", &unfinished).ok()).await;
-    let stored = fleets[0].store().node().extra;
+    // An earlier write may still be ending, so only the second node's address shows a later one.
+    let (store, second) = (fleets[0].store().clone(), world.address(1).to_string());
+    let has_second = || store.node().extra.windows(second.len()).any(|part| part == second.as_bytes());
     fleets.extend(world.start_all(1..2).await);
     fleets[0].add_group::<Int>("g", 2).await.unwrap();
     assert_eq!(increment(&fleets[0], "g").await, 0);
-    assert_eq!(fleets[0].store().node().extra, stored);
+    assert!(!has_second());
 
     std::fs::remove_file(&unfinished).unwrap();
-    eventually("the list is stored", || fleets[0].store().node().extra != stored).await;
+    eventually("the list is stored", has_second).await;
     assert_eq!(increment(&fleets[0], "g").await, 1);
     shutdown_all(fleets).await;
 }
